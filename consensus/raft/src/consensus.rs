@@ -61,7 +61,7 @@ pub struct ConsensusConfig {
     /// Log compaction thresholds.
     pub retention: RaftLogRetention,
     /// The enabled safeguards. Only negative controls change the default.
-    pub rules: ApplySafetyChecks,
+    pub safety_checks: ApplySafetyChecks,
     /// Random seed, for simulations.
     pub seed: Option<u64>,
 }
@@ -75,7 +75,7 @@ impl ConsensusConfig {
             store,
             timing: RaftTiming::default(),
             retention: RaftLogRetention::default(),
-            rules: ApplySafetyChecks::default(),
+            safety_checks: ApplySafetyChecks::default(),
             seed: None,
         }
     }
@@ -101,7 +101,7 @@ pub enum ConsensusStartError {
 /// Bootstrapping the cluster failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterBootstrapError {
-    /// The proposal is not a [`Command::Found`].
+    /// The proposal is not a [`Command::Bootstrap`].
     #[error("only a `Found` proposal can bootstrap a cluster")]
     WrongCommand,
     /// The consensus layer has stopped.
@@ -229,7 +229,7 @@ impl Consensus {
         proposal: Proposal,
         deadline: Duration,
     ) -> Result<AppliedEntry, ClusterBootstrapError> {
-        let Command::Found { name, address, .. } = &proposal.command else {
+        let Command::Bootstrap { name, address, .. } = &proposal.command else {
             return Err(ClusterBootstrapError::WrongCommand);
         };
         let founder = RaftMember { name: name.clone(), address: *address };
@@ -241,7 +241,7 @@ impl Consensus {
         Ok(self.propose(proposal, deadline).await?)
     }
 
-    /// The state as this node has applied it. It may be outdated: see [`linearizable`](Self::linearizable).
+    /// The state as this node has applied it. It may be outdated: see [`linearizable_read`](Self::linearizable).
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<AppliedState> {
         self.inner.view.clone()

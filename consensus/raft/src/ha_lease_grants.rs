@@ -224,7 +224,7 @@ impl Consensus {
         term: u64,
         proposal: &mut Proposal,
     ) -> Result<Option<LeaseRenewalDenialGuard>, LeadershipCheckError> {
-        let Some((vm, expect, waited_in_term)) = proposal.command.lease_wait() else { return Ok(None) };
+        let Some((vm, expect, waited_in_term)) = proposal.command.restart_awaiting_lease() else { return Ok(None) };
         *waited_in_term = term;
 
         let state = self.watch().borrow().state.clone();

@@ -90,7 +90,7 @@ impl Consensus {
     ///
     /// # Errors
     /// [`LinearizableReadError`]: the view may be old. Old state may stop things, never start them (safety rule 3).
-    pub async fn linearizable(&self, deadline: Duration) -> Result<u64, LinearizableReadError> {
+    pub async fn linearizable_read(&self, deadline: Duration) -> Result<u64, LinearizableReadError> {
         let started = Instant::now();
         let end = started + deadline;
         let wanted = self.confirmed_index(started, end).await?;

@@ -246,11 +246,11 @@ mod tests {
             id: NodeId(*id),
             name: format!("n{id}"),
             address: "127.0.0.1:1".parse().unwrap(),
-            key: [0; 32],
+            key_hash: [0; 32],
             incarnation: Incarnation(1),
-            facts: HostCapabilities::default(),
-            joined: 0,
-            authority: false,
+            capabilities: HostCapabilities::default(),
+            joined_at: 0,
+            holds_ca_key: false,
             labels: Default::default(),
             drain: None,
             witness: false,
@@ -260,7 +260,7 @@ mod tests {
             links: Default::default(),
         };
         let nodes = ids.iter().map(|id| (NodeId(*id), node(id))).collect();
-        ClusterState { nodes, last_node: NodeId(last), ..ClusterState::default() }
+        ClusterState { nodes, last_node_id: NodeId(last), ..ClusterState::default() }
     }
 
     fn membership(configs: &[&[u64]], learners: &[u64]) -> Membership {

@@ -74,7 +74,7 @@ impl Consensus {
     /// This node's veto of `proposal` as the leader of `term`, if any.
     pub(crate) fn veto(&self, term: u64, proposal: &Proposal) -> Option<LeaderProposalVeto> {
         match &proposal.command {
-            Command::Vm(VmCommand::ReleaseLost { vm, expect, .. }) => self.veto_vm_release(term, *vm, *expect),
+            Command::Vm(VmCommand::ReleaseFromLostHost { vm, expect, .. }) => self.veto_vm_release(term, *vm, *expect),
             // The state machine rejects any other phase.
             Command::Vm(VmCommand::TakeBack { vm, expect, .. }) if self.is_arriving(*vm) => {
                 self.veto_vm_release(term, *vm, *expect)
@@ -85,7 +85,7 @@ impl Consensus {
                 }
                 self.veto_quorum_loss(term, *node)
             }
-            Command::Volume(VolumeCommand::AcceptReplica { volume, expect, replica, .. }) => {
+            Command::Volume(VolumeCommand::ForceStaleReplica { volume, expect, replica, .. }) => {
                 self.veto_replica_accept(term, *volume, *replica, *expect)
             }
             // The current node may still write to the pool.
@@ -108,26 +108,26 @@ impl Consensus {
             | Command::ReportUplinks { .. }
             | Command::CaKeyStored {}
             | Command::AnnounceExit { .. }
-            | Command::EndQuorum { .. }
+            | Command::AnnounceQuorumEnd { .. }
             | Command::ShutDownCluster {}
             | Command::ResumeVms { .. }
             | Command::StartJob { .. }
             | Command::EndJob { .. }
             | Command::BeginBalance {}
             | Command::EndBalance { .. }
-            | Command::Found { .. }
+            | Command::Bootstrap { .. }
             | Command::AddToken { .. }
             | Command::Join { .. }
             | Command::StartIncarnation { .. }
             | Command::CreateVm { .. }
             | Command::Cancel { .. }
-            | Command::HeardAgain { .. }
+            | Command::RecordDowntime { .. }
             | Command::AddPool { .. }
             | Command::RemovePool { .. }
             | Command::CreateVolume { .. }
-            | Command::SetHealing { .. }
+            | Command::SetHaOverrides { .. }
             | Command::RewindVolumes { .. }
-            | Command::Observed { .. }
+            | Command::RecordAvailability { .. }
             | Command::LabelNode { .. }
             | Command::DrainNode { .. } => None,
         }
@@ -147,7 +147,7 @@ impl Consensus {
 
     fn is_arriving(&self, vm: VmId) -> bool {
         let state = self.watch().borrow().state.clone();
-        state.vms.get(&vm).is_some_and(|vm| matches!(vm.phase, VmOwnershipPhase::Arriving { .. }))
+        state.vms.get(&vm).is_some_and(|vm| matches!(vm.phase, VmOwnershipPhase::SwitchedOver { .. }))
     }
 
     /// Vetoes releasing or taking back a VM until its owner counts as lost.
@@ -210,11 +210,11 @@ impl Consensus {
 
         let mut intact_nodes = BTreeSet::new();
         for (id, replica) in &volume.replicas {
-            if volume.set.contains(id) && replica.is_healthy() {
+            if volume.in_sync.contains(id) && replica.is_healthy() {
                 intact_nodes.extend(state.node_of_replica(volume, *id));
             }
         }
-        let holder = volume.holder.map(|hold| hold.owner.node);
+        let holder = volume.hold.map(|hold| hold.owner.node);
         let must_be_lost = |name: &str, health: &NodeHealth| {
             let who = format!("{name}, which has every write to volume {},", volume.name);
             let suffixes = VetoSuffixes { if_alive: ": no data has to be given up", if_silent: "" };

@@ -65,7 +65,8 @@ impl RaftEngine {
         let raft_config = Arc::new(openraft_config(config)?);
 
         let OpenedRaftStore { log, machine, writer, disk } =
-            store::open(&config.store, mode, config.rules.clone(), Arc::clone(activity), Arc::clone(view)).await?;
+            store::open(&config.store, mode, config.safety_checks.clone(), Arc::clone(activity), Arc::clone(view))
+                .await?;
         disk.set_faults(Arc::clone(log_faults));
 
         let started = async {

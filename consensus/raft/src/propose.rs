@@ -235,7 +235,7 @@ impl Consensus {
             if let Some(leader) = leader {
                 let left = end.saturating_duration_since(Instant::now());
                 let waited_ms = u32::try_from(started.elapsed().as_millis()).unwrap_or(u32::MAX);
-                proposal.command.record_wait(waited_ms);
+                proposal.command.record_lease_wait(waited_ms);
                 let attempt = Attempt { proposal: proposal.clone(), absent_until: history.absent_until };
                 let is_replaced = |now: &Leadership| now.current_leader.is_some_and(|current| current != leader);
                 let reply = tokio::select! {
@@ -281,12 +281,12 @@ impl Consensus {
 
     /// Validates a proposal from `by` before it is appended.
     pub(crate) fn validate_proposal(&self, by: NodeId, proposal: &Proposal) -> Result<(), InvalidProposal> {
-        if proposal.by != by {
-            return Err(InvalidProposal::WrongProposer(proposal.by, by));
+        if proposal.proposer != by {
+            return Err(InvalidProposal::WrongProposer(proposal.proposer, by));
         }
         // A node that does not know the command could no longer read its log.
         let state = self.watch().borrow().state.clone();
-        state.check_level(&self.shared().config.rules, &proposal.command)?;
+        state.check_level(&self.shared().config.safety_checks, &proposal.command)?;
         check_proposal(proposal)?;
         Ok(())
     }
@@ -336,7 +336,7 @@ impl Consensus {
             Err(LeaderProposalVeto::Reject(why)) => return ProposeReply::Refused { why },
         };
 
-        let proposer = attempt.proposal.by;
+        let proposer = attempt.proposal.proposer;
         let current_term = || self.leadership().borrow().vote.leader_id.term;
         self.leases().record_proposal(current_term(), proposer);
         let reply = match timeout(wait, self.commit(attempt, guards)).await {
@@ -393,7 +393,7 @@ impl Consensus {
 
         // A VM restarts elsewhere only once its owner's lease has expired and cannot be renewed (safety rule 7).
         let mut lease_denial = None;
-        if proposal.command.lease_wait().is_some() {
+        if proposal.command.restart_awaiting_lease().is_some() {
             let term = self.catch_up_as_leader(wait).await?;
             lease_denial = self.revoke_lease(term, proposal)?;
         }

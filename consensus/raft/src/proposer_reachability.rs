@@ -39,7 +39,7 @@ impl Consensus {
         proposal: &Proposal,
         wait: Duration,
     ) -> Result<(), LeaderProposalVeto> {
-        if proposal.by == self.node() || !chooses_between_copies(&proposal.command) {
+        if proposal.proposer == self.node() || !chooses_between_copies(&proposal.command) {
             return Ok(());
         }
 
@@ -47,8 +47,8 @@ impl Consensus {
         let replied = async {
             tokio::select! {
                 biased;
-                () = self.peers().replies().wait_for_recent(proposal.by, REPLY_AGE_MAX) => {}
-                true = self.answers_ping(proposal.by, wait) => {}
+                () = self.peers().replies().wait_for_recent(proposal.proposer, REPLY_AGE_MAX) => {}
+                true = self.answers_ping(proposal.proposer, wait) => {}
             }
         };
         timeout(wait, replied)

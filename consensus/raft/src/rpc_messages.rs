@@ -264,8 +264,15 @@ mod tests {
         let entry = json!({ "leader_id": { "term": 3, "node_id": 1 }, "index": 9 });
         assert_decodes_as(&json!({ "last_log": entry }), &PreVoteRequest { last_log });
         let command = Command::Cancel { op: OpId([4; 16]) };
-        let proposal =
-            Proposal { user: None, scope: None, trigger: None, id: OpId([9; 16]), by: NodeId(2), at: 1_000, command };
+        let proposal = Proposal {
+            user: None,
+            scope: None,
+            automatic_reason: None,
+            id: OpId([9; 16]),
+            proposer: NodeId(2),
+            at: 1_000,
+            command,
+        };
         let cancel = json!({ "id": vec![9; 16], "by": 2, "at": 1000, "command": { "Cancel": { "op": vec![4; 16] } } });
         let pinned = json!({ "proposal": cancel, "wait_ms": 2000 });
         assert_decodes_as(

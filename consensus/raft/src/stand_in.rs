@@ -172,8 +172,8 @@ impl StandIn {
         if let LeaseReply::Granted(vms) = reply { Some(vms) } else { None }
     }
 
-    /// Like [`crate::Consensus::linearizable`].
-    pub async fn linearizable(&self, endpoint: &QuicEndpoint, wait: Duration) -> Option<u64> {
+    /// Like [`crate::Consensus::linearizable_read`].
+    pub async fn linearizable_read(&self, endpoint: &QuicEndpoint, wait: Duration) -> Option<u64> {
         let ReadIndexReply::Index(index) = self.call::<ReadIndex>(endpoint, &(), wait).await? else { return None };
         let mut committed = self.committed();
         let caught_up = tokio::time::timeout(wait, committed.wait_for(|committed| *committed >= index)).await;

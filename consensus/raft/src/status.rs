@@ -47,7 +47,8 @@ pub struct ConsensusStatus {
     pub quorum_seen_ms: Option<u64>,
     /// Time since this node's last contact with the current leader, in milliseconds; `null` before the first:
     /// [`Consensus::since_leader_contact`]. The metric is `pollux_raft_touched_seconds`.
-    pub touched_ms: Option<u64>,
+    #[serde(rename = "touched_ms")]
+    pub leader_contact_ms: Option<u64>,
     /// Counters of changes of leadership.
     pub counts: ElectionStats,
     /// Free bytes on the file system of its log, without the reserve; `None`: not known yet.
@@ -80,7 +81,9 @@ impl Consensus {
             snapshot: metrics.snapshot.map(|id| id.index),
             purged: metrics.purged.map(|id| id.index),
             quorum_seen_ms: metrics.millis_since_quorum_ack,
-            touched_ms: self.since_leader_contact().map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)),
+            leader_contact_ms: self
+                .since_leader_contact()
+                .map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)),
             counts: self.counts(),
             log_free_bytes: self.log_free_bytes(),
             failure: self.log_health().failure().map(str::to_owned),

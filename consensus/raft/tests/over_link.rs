@@ -119,7 +119,7 @@ impl QuicRaftTestCluster {
             cluster.nodes.push(Some(node));
         }
         let address = cluster.addresses[0];
-        let found = Command::Found { cluster: ClusterId([7; 16]), name: "n1".to_owned(), address, key: [1; 32] };
+        let found = Command::Bootstrap { cluster: ClusterId([7; 16]), name: "n1".to_owned(), address, key: [1; 32] };
         let found = cluster.proposal(1, found);
         let applied = cluster.node(1).bootstrap(found, LONG).await.unwrap();
         assert_eq!(applied.outcome, ApplyOutcome::Joined(NodeId(1)));
@@ -131,8 +131,11 @@ impl QuicRaftTestCluster {
             cluster.propose(1, add).await;
             let join = Command::Join { secret_hash, name, address, key: [id; 32] };
             assert_eq!(cluster.propose(1, join).await, ApplyOutcome::Joined(NodeId(u64::from(id))));
-            let start =
-                Command::StartIncarnation { after: Incarnation(0), address, facts: HostCapabilities::default() };
+            let start = Command::StartIncarnation {
+                previous_incarnation: Incarnation(0),
+                address,
+                capabilities: HostCapabilities::default(),
+            };
             assert_eq!(cluster.propose(usize::from(id), start).await, ApplyOutcome::Incarnation(Incarnation(1)));
         }
         cluster.wait_until_all_vote().await;
@@ -161,9 +164,9 @@ impl QuicRaftTestCluster {
         Proposal {
             user: None,
             scope: None,
-            trigger: None,
+            automatic_reason: None,
             id: OpId(self.proposals.to_be_bytes()),
-            by: NodeId(by),
+            proposer: NodeId(by),
             at: 1,
             command,
         }
@@ -194,7 +197,7 @@ impl QuicRaftTestCluster {
     }
 
     async fn has_tokens(&self, id: usize, numbers: impl IntoIterator<Item = u8>) -> bool {
-        self.node(id).linearizable(LONG).await.unwrap();
+        self.node(id).linearizable_read(LONG).await.unwrap();
         let state = self.node(id).watch().borrow().state.clone();
         numbers.into_iter().all(|number| state.tokens.contains_key(&[number; 32]))
     }

@@ -13,19 +13,21 @@ pub struct User {
     /// Their rights.
     pub role: AccessRole,
     /// SHA-256 of the secret in their key.
-    pub key: [u8; 32],
+    #[serde(rename = "key")]
+    pub key_hash: [u8; 32],
     /// The time at which they got that key.
-    pub since: UnixMs,
+    #[serde(rename = "since")]
+    pub key_issued_at: UnixMs,
     /// The VMs and networks to which their role is limited.
     #[serde(default, skip_serializing_if = "AccessScope::is_unlimited")]
     pub scope: AccessScope,
     /// Their permanent ID at the OpenID provider, if they sign in there. Nobody knows the key of such a user.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub subject: Option<String>,
+    #[serde(rename = "subject", default, skip_serializing_if = "Option::is_none")]
+    pub provider_subject: Option<String>,
     /// The positions of the provider's groups that give them their role, if there are several. Each group's networks
     /// count for its own tags, and `scope` is only their sum. A change that moves a group signs them out.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub grants: Vec<usize>,
+    #[serde(rename = "grants", default, skip_serializing_if = "Vec::is_empty")]
+    pub granting_groups: Vec<usize>,
 }
 
 impl User {
@@ -39,10 +41,12 @@ impl User {
 /// A browser's session, which all nodes accept. It ends early with the key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
-    /// The [`User::key`] for which it stands.
-    pub key: [u8; 32],
+    /// The [`User::key_hash`] for which it stands.
+    #[serde(rename = "key")]
+    pub key_hash: [u8; 32],
     /// The time at which it ends.
-    pub expires: UnixMs,
+    #[serde(rename = "expires")]
+    pub expires_at: UnixMs,
 }
 
 /// All users, and the CA certificate with which they verify the cluster.
@@ -51,7 +55,8 @@ pub struct AccessControl {
     /// By name; at most [`crate::limits::USERS_MAX`].
     pub users: BTreeMap<String, User>,
     /// The certificate of the CA for the nodes' HTTPS APIs, as DER. Empty: none yet.
-    pub authority: Vec<u8>,
+    #[serde(rename = "authority")]
+    pub ca_certificate: Vec<u8>,
     /// By the SHA-256 of their cookie; at most [`crate::limits::SESSIONS_MAX`].
     #[serde(default, skip_serializing_if = "Table::is_empty")]
     pub sessions: Table<[u8; 32], Session>,

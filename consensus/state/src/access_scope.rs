@@ -49,7 +49,7 @@ impl AccessScope {
     /// True if all networks that the NIC reaches are within the scope. Unless `is_exact`, a trunk also
     /// needs the untagged network, as in version 0.4.0.
     #[must_use]
-    pub fn allows(&self, nic: &Nic, is_exact: bool) -> bool {
+    pub fn allows_nic(&self, nic: &Nic, is_exact: bool) -> bool {
         // A scope that lists no networks allows all.
         if self.networks.is_empty() {
             return true;

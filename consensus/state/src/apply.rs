@@ -83,7 +83,7 @@ use crate::{
     id::{ClusterId, Generation, Incarnation, NodeId, OpId, Owner, PoolId, ReplicaId, VmId, VolumeId},
     image::Images,
     job::NodeJob,
-    limits::{ClusterLimits, NAME_MAX, TRIGGER_MAX},
+    limits::{AUTOMATIC_REASON_MAX, ClusterLimits, NAME_MAX},
     node::{JoinTokenRecord, Node, RemovedNode},
     notifications::Notifications,
     operation::{Operation, OperationKind, OperationResult},
@@ -99,18 +99,20 @@ use crate::{
 /// The replicated state of the cluster. A clone is cheap.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterState {
-    /// Its identity; `None` before `Found`.
+    /// Its identity; `None` before `Bootstrap`.
     pub cluster: Option<ClusterId>,
     /// Members by id.
     pub nodes: Table<NodeId, Node>,
     /// The highest node id ever minted.
-    pub last_node: NodeId,
+    #[serde(rename = "last_node")]
+    pub last_node_id: NodeId,
     /// Join tokens by the SHA-256 of their secret.
     pub tokens: BTreeMap<[u8; 32], JoinTokenRecord>,
     /// VMs by id.
     pub vms: IndexedTable<VmId, Vm>,
     /// The highest VM id ever minted.
-    pub last_vm: VmId,
+    #[serde(rename = "last_vm")]
+    pub last_vm_id: VmId,
     /// Operations by id.
     pub operations: IndexedTable<OpId, Operation>,
     /// Recent events, oldest first.
@@ -122,27 +124,31 @@ pub struct ClusterState {
     /// The keys of `outcomes`, oldest first.
     pub outcome_order: Queue<OpId>,
     /// Nodes that were removed.
-    pub removed: Table<NodeId, RemovedNode>,
+    #[serde(rename = "removed")]
+    pub removed_nodes: Table<NodeId, RemovedNode>,
     /// Pools by id.
     pub pools: Table<PoolId, Pool>,
     /// The highest pool id ever minted.
-    pub last_pool: PoolId,
+    #[serde(rename = "last_pool")]
+    pub last_pool_id: PoolId,
     /// Volumes by id.
     pub volumes: IndexedTable<VolumeId, Volume>,
     /// The highest volume id ever minted.
-    pub last_volume: VolumeId,
+    #[serde(rename = "last_volume")]
+    pub last_volume_id: VolumeId,
     /// The highest replica id ever minted, in any volume. A pool deletes its replicas with this id or a lower one that
     /// no volume knows.
-    pub last_replica: ReplicaId,
+    #[serde(rename = "last_replica")]
+    pub last_replica_id: ReplicaId,
     /// The level that all nodes understand: see [`crate::feature_level`].
     #[serde(default)]
     pub level: u32,
     /// Settings for HA restarts.
-    #[serde(default)]
-    pub healing: HaRestartOverrides,
+    #[serde(rename = "healing", default)]
+    pub ha_overrides: HaRestartOverrides,
     /// Clusters that this one was recovered from. Pools may still carry their IDs.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub former: Vec<PreRecoveryCluster>,
+    #[serde(rename = "former", default, skip_serializing_if = "Vec::is_empty")]
+    pub former_clusters: Vec<PreRecoveryCluster>,
     /// The last failovers.
     #[serde(default, skip_serializing_if = "FailoverHistory::is_empty")]
     pub failovers: FailoverHistory,
@@ -153,8 +159,8 @@ pub struct ClusterState {
     #[serde(default, skip_serializing_if = "AccessControl::is_unused")]
     pub access: AccessControl,
     /// Failed hosts and lost quorums that events have recorded.
-    #[serde(default, skip_serializing_if = "OutageEventDedup::is_empty")]
-    pub availability: OutageEventDedup,
+    #[serde(rename = "availability", default, skip_serializing_if = "OutageEventDedup::is_empty")]
+    pub recorded_availability: OutageEventDedup,
     /// What the cluster does without an operator.
     #[serde(default)]
     pub settings: ClusterSettings,
@@ -190,7 +196,8 @@ pub struct PreRecoveryCluster {
     /// to `skipped`.
     pub last_replica: ReplicaId,
     /// The replica ID from which the new cluster continued.
-    pub skipped: ReplicaId,
+    #[serde(rename = "skipped")]
+    pub skipped_to_replica_id: ReplicaId,
 }
 
 /// The position of an entry in the log.
@@ -227,9 +234,9 @@ pub struct ApplySafetyChecks {
     compare_incarnation: bool,
     deduplicate: bool,
     skip_late_retries: bool,
-    await_lease: bool,
+    require_lease_commitment: bool,
     scoped_rollback: bool,
-    one_fault: bool,
+    one_fault_at_a_time: bool,
     await_rebuild: bool,
     one_run_per_due_time: bool,
     enforce_scopes: bool,
@@ -245,9 +252,9 @@ impl Default for ApplySafetyChecks {
             compare_incarnation: true,
             deduplicate: true,
             skip_late_retries: true,
-            await_lease: true,
+            require_lease_commitment: true,
             scoped_rollback: true,
-            one_fault: true,
+            one_fault_at_a_time: true,
             await_rebuild: true,
             one_run_per_due_time: true,
             enforce_scopes: true,
@@ -273,7 +280,7 @@ impl ApplySafetyChecks {
     /// A fault may be injected while another one is active.
     #[must_use]
     pub fn without_one_fault_at_a_time() -> Self {
-        Self { one_fault: false, ..Self::default() }
+        Self { one_fault_at_a_time: false, ..Self::default() }
     }
 
     /// Proposals about replicas take effect regardless of the version of the set that they name.
@@ -303,7 +310,7 @@ impl ApplySafetyChecks {
     /// VMs are started elsewhere although their owner never committed to a lease.
     #[must_use]
     pub fn without_lease_commitment() -> Self {
-        Self { await_lease: false, ..Self::default() }
+        Self { require_lease_commitment: false, ..Self::default() }
     }
 
     /// A rebuild removes the lost replica when it begins.
@@ -341,21 +348,21 @@ impl ClusterState {
     /// [`Self::apply`] under other rules. Other rules exist only with the feature `negative-controls`.
     pub fn apply_with(
         &mut self,
-        rules: &ApplySafetyChecks,
+        safety_checks: &ApplySafetyChecks,
         position: impl Into<LogEntryPosition>,
         proposal: &Proposal,
     ) -> AppliedEntry {
         // A proposer that got no reply retries with the same ID. The retry gets the first outcome and changes nothing
         // (rule 2). Only tests turn `deduplicate` off.
         if let Some(applied) = self.outcomes.get(&proposal.id)
-            && rules.deduplicate
+            && safety_checks.deduplicate
         {
             // Includes the original index: the outcome describes the state at that time, not the current one.
             return applied.clone();
         }
 
         let position = position.into();
-        let mut applier = LogEntryApplier { state: self, rules, position, proposal };
+        let mut applier = LogEntryApplier { state: self, safety_checks, position, proposal };
         let outcome = applier.execute().unwrap_or_else(ApplyOutcome::Refused);
         let applied = AppliedEntry { index: position.index, outcome };
         self.record_outcome(proposal.id, applied.clone());
@@ -365,16 +372,17 @@ impl ClusterState {
     /// True for a former member.
     #[must_use]
     pub fn is_removed(&self, node: NodeId) -> bool {
-        node.0 > 0 && node <= self.last_node && !self.nodes.contains_key(&node)
+        node.0 > 0 && node <= self.last_node_id && !self.nodes.contains_key(&node)
     }
 
     /// True if this cluster, or one that it was recovered from, is known to have issued `replica`. Only then does its
     /// absence from all volumes mean that it was deleted.
     #[must_use]
-    pub fn has_issued(&self, replica: ReplicaId) -> bool {
+    pub fn has_issued_replica_id(&self, replica: ReplicaId) -> bool {
         // A recovery from quorum loss skips a range of IDs, because the lost nodes may have issued them.
-        let skipped = |former: &PreRecoveryCluster| replica > former.last_replica && replica <= former.skipped;
-        replica <= self.last_replica && !self.former.iter().any(skipped)
+        let skipped =
+            |former: &PreRecoveryCluster| replica > former.last_replica && replica <= former.skipped_to_replica_id;
+        replica <= self.last_replica_id && !self.former_clusters.iter().any(skipped)
     }
 
     /// The current or former name of a node; `None` if no node has that id, or if it was removed so long ago that it is
@@ -383,7 +391,7 @@ impl ClusterState {
     pub fn name_of(&self, node: NodeId) -> Option<&str> {
         match self.nodes.get(&node) {
             Some(member) => Some(&member.name),
-            None => self.removed.get(&node).map(|removed| removed.name.as_str()),
+            None => self.removed_nodes.get(&node).map(|removed| removed.name.as_str()),
         }
     }
 
@@ -395,7 +403,7 @@ impl ClusterState {
 
     /// True if `owner` is the current incarnation of its node's daemon, so that whatever it held still exists.
     #[must_use]
-    pub fn is_current(&self, owner: Owner) -> bool {
+    pub fn is_current_incarnation(&self, owner: Owner) -> bool {
         self.nodes.get(&owner.node).is_some_and(|node| node.incarnation == owner.incarnation)
     }
 
@@ -422,7 +430,7 @@ type ApplyResult = Result<ApplyOutcome, Refusal>;
 /// The context for applying one log entry.
 pub(crate) struct LogEntryApplier<'a> {
     pub(crate) state: &'a mut ClusterState,
-    rules: &'a ApplySafetyChecks,
+    safety_checks: &'a ApplySafetyChecks,
     position: LogEntryPosition,
     proposal: &'a Proposal,
 }
@@ -463,10 +471,10 @@ impl LogEntryApplier<'_> {
     /// have its effects.
     fn execute(&mut self) -> ApplyResult {
         self.check_proposer()?;
-        self.state.check_level(self.rules, &self.proposal.command)?;
+        self.state.check_level(self.safety_checks, &self.proposal.command)?;
         let outcome = self.apply_within_scope(Self::apply_command)?;
         // Any accepted entry may have consequences elsewhere, such as a queued migration that can start now.
-        self.follow_up();
+        self.run_follow_ups();
         Ok(outcome)
     }
 
@@ -480,24 +488,28 @@ impl LogEntryApplier<'_> {
             Command::Backup(command) => self.apply_backup_command(command),
             Command::RecycleBin(command) => self.apply_recycle_bin_command(command),
             Command::Image(command) => self.apply_image_command(command),
-            Command::Found { cluster, name, address, key } => self.bootstrap(*cluster, name, *address, *key),
+            Command::Bootstrap { cluster, name, address, key } => self.bootstrap(*cluster, name, *address, *key),
             Command::AddToken { secret_hash, node_name, expires, witness } => {
                 self.add_token(*secret_hash, node_name, *expires, *witness)
             }
             Command::Join { secret_hash, name, address, key } => self.join(secret_hash, name, *address, *key),
-            Command::StartIncarnation { after, address, facts } => self.start_incarnation(*after, *address, facts),
+            Command::StartIncarnation { previous_incarnation, address, capabilities } => {
+                self.start_incarnation(*previous_incarnation, *address, capabilities)
+            }
             Command::CreateVm { spec, home, desired } => self.create_vm(spec, *home, *desired),
             Command::Cancel { op } => self.cancel(*op),
-            Command::HeardAgain { op, silence_ms } => self.record_downtime(*op, *silence_ms),
-            Command::RemoveNode { node, after, heir, lost } => self.remove_node(*node, *after, *heir, *lost),
+            Command::RecordDowntime { op, network_downtime_ms } => self.record_downtime(*op, *network_downtime_ms),
+            Command::RemoveNode { node, expected_incarnation: previous_incarnation, new_home, lost } => {
+                self.remove_node(*node, *previous_incarnation, *new_home, *lost)
+            }
             Command::AddPool { name, path } => self.add_pool(name, path),
             Command::AdoptPool { pool, path } => self.adopt_pool(*pool, path),
             Command::RemovePool { pool } => self.remove_pool(*pool),
             Command::CreateVolume { name, size, pools } => self.create_volume(name, *size, pools),
             Command::RollBack { volumes } => self.roll_back(volumes),
             Command::RewindVolumes { replicas } => self.rewind_volumes(replicas),
-            Command::Observed { what } => self.record_observation(*what),
-            Command::SetHealing { healing } => self.set_ha_settings(*healing),
+            Command::RecordAvailability { what } => self.record_observation(*what),
+            Command::SetHaOverrides { overrides } => self.set_ha_settings(*overrides),
             Command::LabelNode { node, labels } => self.label_node(*node, labels),
             Command::DrainNode { node, drain } => self.drain_node(*node, drain.as_ref()),
             Command::ChangeSettings { rebuild, auto_balance } => self.change_settings(*rebuild, *auto_balance),
@@ -506,9 +518,11 @@ impl LogEntryApplier<'_> {
             Command::ReportUplinks { lost, present } => self.report_uplinks(lost, present),
             Command::CaKeyStored {} => self.record_ca_key(),
             Command::AnnounceExit { incarnation } => self.announce_exit(*incarnation),
-            Command::EndQuorum { incarnation } => self.end_quorum(*incarnation),
+            Command::AnnounceQuorumEnd { incarnation } => self.announce_quorum_end(*incarnation),
             Command::ShutDownCluster {} => self.shut_down_cluster(),
-            Command::ResumeVms { after, priority } => self.resume_vms(*after, *priority),
+            Command::ResumeVms { expected_phase_id: previous_incarnation, priority } => {
+                self.resume_vms(*previous_incarnation, *priority)
+            }
             Command::StartJob { job, incarnation, title, request } => {
                 self.start_job(*job, *incarnation, title, request)
             }
@@ -523,36 +537,42 @@ impl LogEntryApplier<'_> {
             VmCommand::SetDesired { vm, desired, home } => self.set_desired(*vm, *desired, *home),
             VmCommand::DeleteVm { vm } => self.delete_vm(*vm),
             VmCommand::Claim { vm, expect, incarnation } => self.claim(*vm, *expect, *incarnation),
-            VmCommand::Continue { vm, expect, incarnation } => self.resume_guest(*vm, *expect, *incarnation),
+            VmCommand::ResumeKeptGuest { vm, expect, incarnation } => self.resume_guest(*vm, *expect, *incarnation),
             VmCommand::Release { vm, expect, incarnation, cause } => self.release(*vm, *expect, *incarnation, cause),
-            VmCommand::BeginMove { vm, expect, to, options, along } => {
-                self.begin_migration(*vm, *expect, *to, *options, along)
+            VmCommand::BeginMigration { vm, expect, to, options, migrating_volumes } => {
+                self.begin_migration(*vm, *expect, *to, *options, migrating_volumes)
             }
             VmCommand::Switchover { vm, op, expect, incarnation } => self.switchover(*vm, *op, *expect, *incarnation),
-            VmCommand::Arrived { vm, op, expect, report } => self.complete_migration(*vm, *op, *expect, report),
-            VmCommand::GiveBack { vm, op, expect, reason } => self.hand_back(*vm, *op, *expect, reason),
-            VmCommand::AbortMove { vm, op, expect, reason } => self.abort_migration(*vm, *op, *expect, reason),
+            VmCommand::CompleteMigration { vm, op, expect, report } => {
+                self.complete_migration(*vm, *op, *expect, report)
+            }
+            VmCommand::HandBack { vm, op, expect, reason } => self.hand_back(*vm, *op, *expect, reason),
+            VmCommand::AbortMigration { vm, op, expect, reason } => self.abort_migration(*vm, *op, *expect, reason),
             VmCommand::TakeBack { vm, expect, operator } => self.take_back(*vm, *expect, operator),
-            VmCommand::ReleaseLost { vm, expect, operator } => self.release_lost(*vm, *expect, operator),
-            VmCommand::Protect { vm, protection, policy } => self.protect(*vm, *protection, *policy),
+            VmCommand::ReleaseFromLostHost { vm, expect, operator } => {
+                self.release_from_lost_host(*vm, *expect, operator)
+            }
+            VmCommand::SetProtection { vm, protection, policy } => self.set_protection(*vm, *protection, *policy),
             VmCommand::BeginPair { vm, expect, to } => self.begin_pair(*vm, *expect, *to),
-            VmCommand::Paired { vm, op, expect } => self.activate_pair(*vm, *op, *expect),
+            VmCommand::ActivatePair { vm, op, expect } => self.activate_pair(*vm, *op, *expect),
             VmCommand::TakeOver { vm, op, expect, incarnation, reason } => {
                 self.take_over(*vm, *op, *expect, *incarnation, reason)
             }
             VmCommand::EndPair { vm, op, expect, reason } => self.end_pair(*vm, *op, *expect, reason),
-            VmCommand::Regroup { vm, op, expect } => self.regroup(*vm, *op, *expect),
-            VmCommand::CallOff { vm, op, expect, reason } => self.abort_succession(*vm, *op, *expect, reason),
+            VmCommand::PromoteSuccessor { vm, op, expect } => self.promote_successor(*vm, *op, *expect),
+            VmCommand::AbortSuccession { vm, op, expect, reason } => self.abort_succession(*vm, *op, *expect, reason),
             VmCommand::DismissSecondary { vm, expect } => self.dismiss_secondary(*vm, *expect),
-            VmCommand::Leased { vm, expect, incarnation } => self.commit_to_lease(*vm, *expect, *incarnation),
-            VmCommand::Restart { vm, expect, to, term, silence } => self.restart(*vm, *expect, *to, *term, *silence),
-            VmCommand::Place { vm, placement } => self.set_affinity(*vm, placement),
+            VmCommand::CommitToLease { vm, expect, incarnation } => self.commit_to_lease(*vm, *expect, *incarnation),
+            VmCommand::RestartElsewhere { vm, expect, to, term, delays } => {
+                self.restart_elsewhere(*vm, *expect, *to, *term, *delays)
+            }
+            VmCommand::SetAffinity { vm, placement } => self.set_affinity(*vm, placement),
             VmCommand::ChangeVm { vm, change } => self.reconfigure_vm(*vm, change),
             VmCommand::Reboot { vm, force } => self.reboot(*vm, *force),
-            VmCommand::Hung { vm, expect, incarnation } => self.report_hang(*vm, *expect, *incarnation),
+            VmCommand::ReportHang { vm, expect, incarnation } => self.report_hang(*vm, *expect, *incarnation),
             VmCommand::Plug { vm, expect, incarnation, device } => self.plug(*vm, *expect, *incarnation, device),
             VmCommand::Unplug { vm, expect, incarnation, device } => self.unplug(*vm, *expect, *incarnation, device),
-            VmCommand::Survived { vm, parts } => self.end_outage(*vm, *parts),
+            VmCommand::EndOutage { vm, breakdown } => self.end_outage(*vm, *breakdown),
         }
     }
 
@@ -571,7 +591,9 @@ impl LogEntryApplier<'_> {
             VolumeCommand::Snapshot { volume, expect, label, sources, moment } => {
                 self.snapshot(*volume, *expect, label, *moment, sources)
             }
-            VolumeCommand::KeepSnapshot { volume, made } => self.finish_snapshot(*volume, made),
+            VolumeCommand::FinishSnapshot { volume, created_replicas } => {
+                self.finish_snapshot(*volume, created_replicas)
+            }
             VolumeCommand::CloneVolume { volume, name, sources } => self.clone_volume(*volume, name, sources),
             VolumeCommand::ReplicaMade { volume, replica } => self.mark_replica_created(*volume, *replica),
             VolumeCommand::ReplicaFailed { volume, replica, reason } => {
@@ -581,14 +603,14 @@ impl LogEntryApplier<'_> {
             VolumeCommand::RemoveReplica { volume, replica, version } => {
                 self.remove_replica(*volume, *replica, *version)
             }
-            VolumeCommand::AcceptReplica { volume, replica, expect, version, operator } => {
-                self.accept_replica(*volume, *replica, *expect, *version, operator)
+            VolumeCommand::ForceStaleReplica { volume, replica, expect, version, operator } => {
+                self.force_stale_replica(*volume, *replica, *expect, *version, operator)
             }
             VolumeCommand::LeaveSet { volume, replica, generation, version, why } => {
-                self.leave_set(*volume, *replica, *generation, *version, why)
+                self.leave_in_sync_set(*volume, *replica, *generation, *version, why)
             }
             VolumeCommand::JoinSet { volume, replica, generation, version } => {
-                self.join_set(*volume, *replica, *generation, *version)
+                self.join_in_sync_set(*volume, *replica, *generation, *version)
             }
             VolumeCommand::AttachVolume { vm, volume, expect, boot } => {
                 self.attach_volume(*vm, *volume, *expect, *boot)
@@ -597,14 +619,16 @@ impl LogEntryApplier<'_> {
             VolumeCommand::HoldVolume { volume, expect, incarnation, purpose } => {
                 self.hold_volume(*volume, *expect, *incarnation, *purpose)
             }
-            VolumeCommand::DropVolume { volume, expect, done } => self.release_hold(*volume, *expect, *done),
-            VolumeCommand::BeginVolumeMove { volume, from, pool, keep_ms, version, bandwidth } => {
-                self.begin_storage_migration(*volume, *from, *pool, *keep_ms, *bandwidth, *version)
+            VolumeCommand::ReleaseHold { volume, expect, done } => self.release_hold(*volume, *expect, *done),
+            VolumeCommand::BeginStorageMigration { volume, from, pool, retention_ms, version, bandwidth } => {
+                self.begin_storage_migration(*volume, *from, *pool, *retention_ms, *bandwidth, *version)
             }
-            VolumeCommand::Compared { volume, op, generation, version, comparison } => {
+            VolumeCommand::RecordComparison { volume, op, generation, version, comparison } => {
                 self.record_comparison(*volume, *op, *generation, *version, comparison)
             }
-            VolumeCommand::EndVolumeMove { volume, op, version } => self.end_storage_migration(*volume, *op, *version),
+            VolumeCommand::EndStorageMigration { volume, op, version } => {
+                self.end_storage_migration(*volume, *op, *version)
+            }
             VolumeCommand::BeginRebuild { volume, from, pool, version } => {
                 self.begin_rebuild(*volume, *from, *pool, *version)
             }
@@ -620,21 +644,21 @@ impl LogEntryApplier<'_> {
 
     /// A cluster is bootstrapped once; from then on only its members may propose.
     fn check_proposer(&self) -> Result<(), Refusal> {
-        let is_bootstrap = matches!(self.proposal.command, Command::Found { .. });
+        let is_bootstrap = matches!(self.proposal.command, Command::Bootstrap { .. });
         match self.state.cluster {
-            Some(cluster) if is_bootstrap => Err(Refusal::Founding(format!("already initialized, as {cluster}"))),
+            Some(cluster) if is_bootstrap => Err(Refusal::BootstrapState(format!("already initialized, as {cluster}"))),
             None if !is_bootstrap => {
-                Err(Refusal::Founding("not initialized yet; run `pollux cluster init`".to_string()))
+                Err(Refusal::BootstrapState("not initialized yet; run `pollux cluster init`".to_string()))
             }
             None => Ok(()),
-            Some(_) => self.node(self.proposal.by).map(|_| ()),
+            Some(_) => self.node(self.proposal.proposer).map(|_| ()),
         }
     }
 
     fn node(&self, id: NodeId) -> Result<&Node, Refusal> {
         self.state.nodes.get(&id).ok_or_else(|| {
             if self.state.is_removed(id) {
-                Refusal::Removed(self.node_name(id))
+                Refusal::NodeRemoved(self.node_name(id))
             } else {
                 Refusal::NoSuchNode(id.to_string())
             }
@@ -656,10 +680,10 @@ impl LogEntryApplier<'_> {
 
     /// The VM, if it is still at the generation that the proposer knew (rule 1). Of any number of proposals for one
     /// generation, this comparison lets only one succeed.
-    fn vm_at(&self, id: VmId, expect: Generation) -> Result<&Vm, Refusal> {
+    fn vm_at_generation(&self, id: VmId, expect: Generation) -> Result<&Vm, Refusal> {
         let vm = self.vm(id)?;
-        if self.rules.compare_generation && vm.generation != expect {
-            return Err(Refusal::generation(vm, expect));
+        if self.safety_checks.compare_generation && vm.generation != expect {
+            return Err(Refusal::stale_generation(vm, expect));
         }
         Ok(vm)
     }
@@ -669,22 +693,22 @@ impl LogEntryApplier<'_> {
         let current = self.node(claimed.node)?.incarnation;
         // The default incarnation marks a node that has joined, but whose daemon has never started.
         if current == Incarnation::default() {
-            return Err(Refusal::not_owner(vm, claimed.node, "its daemon never started"));
+            return Err(Refusal::not_permitted(vm, claimed.node, "its daemon never started"));
         }
-        if self.rules.compare_incarnation && claimed.incarnation != current {
-            return Err(Refusal::stale(vm, claimed, current));
+        if self.safety_checks.compare_incarnation && claimed.incarnation != current {
+            return Err(Refusal::stale_incarnation(vm, claimed, current));
         }
         Ok(())
     }
 
     /// Checks that the proposal comes from `owner`, and that this incarnation is still current.
     fn check_proposed_by(&self, vm: &Vm, owner: Owner, incarnation: Incarnation) -> Result<(), Refusal> {
-        let by = self.proposal.by;
+        let by = self.proposal.proposer;
         if owner.node != by {
-            return Err(Refusal::not_owner(vm, by, format!("it runs on {}", self.node_name(owner.node))));
+            return Err(Refusal::not_permitted(vm, by, format!("it runs on {}", self.node_name(owner.node))));
         }
         if owner.incarnation != incarnation {
-            return Err(Refusal::stale(vm, Owner { node: by, incarnation }, owner.incarnation));
+            return Err(Refusal::stale_incarnation(vm, Owner { node: by, incarnation }, owner.incarnation));
         }
         // The VM still names its old owner after a daemon restart, so matching that owner is not enough.
         self.check_incarnation(vm, owner)
@@ -703,10 +727,10 @@ impl LogEntryApplier<'_> {
     }
 
     /// The volume, if it is still at the generation that the proposer knew.
-    fn volume_at(&self, id: VolumeId, expected: Generation) -> Result<&Volume, Refusal> {
+    fn volume_at_generation(&self, id: VolumeId, expected: Generation) -> Result<&Volume, Refusal> {
         let volume = self.volume(id)?;
-        if self.rules.compare_generation && volume.generation != expected {
-            return Err(Refusal::VolumeGeneration {
+        if self.safety_checks.compare_generation && volume.generation != expected {
+            return Err(Refusal::StaleVolumeGeneration {
                 volume: volume.name.clone(),
                 expected,
                 current: volume.generation,
@@ -720,8 +744,12 @@ impl LogEntryApplier<'_> {
     /// off.
     fn volume_at_version(&self, id: VolumeId, expected: u64) -> Result<&Volume, Refusal> {
         let volume = self.volume(id)?;
-        if self.rules.compare_version && volume.version != expected {
-            return Err(Refusal::VolumeVersion { volume: volume.name.clone(), expected, current: volume.version });
+        if self.safety_checks.compare_version && volume.set_version != expected {
+            return Err(Refusal::StaleSetVersion {
+                volume: volume.name.clone(),
+                expected,
+                current: volume.set_version,
+            });
         }
         Ok(volume)
     }
@@ -732,7 +760,7 @@ impl LogEntryApplier<'_> {
         let vm = self.vm_mut(id)?;
         let before = vm.generation;
         // This ends any lockstep pair, and raises the generation if the owner or the secondary changes.
-        let generation = vm.enter(phase, at);
+        let generation = vm.enter_phase(phase, at);
         if generation != before {
             // Replicas reject writes of an older generation, which fences the previous owner off the disks (rule 4).
             self.bump_disk_generations(id);
@@ -740,39 +768,39 @@ impl LogEntryApplier<'_> {
         Ok(generation)
     }
 
-    /// Records the operation that this proposal starts, in a reserved slot. Without `begun` it is queued.
-    fn insert_operation(&mut self, kind: OperationKind, begun: Option<UnixMs>) {
+    /// Records the operation that this proposal starts, in a reserved slot. Without `dequeued_at` it is queued.
+    fn insert_operation(&mut self, kind: OperationKind, dequeued_at: Option<UnixMs>) {
         let id = self.proposal.id;
         let operation = Operation {
             id,
             kind,
-            cancel: false,
-            index: self.position.index,
-            started: self.proposal.at,
-            begun,
+            cancel_requested: false,
+            accepted_index: self.position.index,
+            accepted_at: self.proposal.at,
+            dequeued_at,
             ended: None,
-            trigger: self.trigger(),
+            automatic_reason: self.automatic_reason(),
         };
         self.state.operations.insert(id, operation);
     }
 
     /// The reason why the cluster proposed this by itself. Older daemons would not store it.
-    fn trigger(&self) -> Option<String> {
+    fn automatic_reason(&self) -> Option<String> {
         if self.state.level < HEALING_SINCE {
             return None;
         }
-        self.proposal.trigger.as_deref().map(|text| clip(text, TRIGGER_MAX))
+        self.proposal.automatic_reason.as_deref().map(|text| clip(text, AUTOMATIC_REASON_MAX))
     }
 
     fn mark_cancelled(&mut self, op: OpId) {
         if let Some(operation) = self.state.operations.get_mut(&op) {
-            operation.cancel = true;
+            operation.cancel_requested = true;
         }
     }
 
     /// Ends an operation. If a VM migration failed, its storage migrations are rolled back, too.
     fn end_operation(&mut self, op: OpId, result: OperationResult) {
-        let done = result.is_done();
+        let done = result.is_success();
         if let Some(operation) = self.state.operations.get_mut(&op) {
             operation.ended = Some((self.proposal.at, result));
         }
@@ -782,14 +810,16 @@ impl LogEntryApplier<'_> {
     }
 
     /// Records an event. Those of automatic operations and of failovers are marked for notification.
-    pub(crate) fn event(&mut self, subject: EventSubject, text: impl AsRef<str>) {
+    pub(crate) fn record_event(&mut self, subject: EventSubject, text: impl AsRef<str>) {
         let operation = subject.op.and_then(|op| self.state.operations.get(&op));
         // Only an operation that the cluster started by itself has a trigger: the reason why it did.
-        let trigger = operation.and_then(|operation| operation.trigger.as_deref());
+        let trigger = operation.and_then(|operation| operation.automatic_reason.as_deref());
         let is_failover = subject.vm.is_some()
             && matches!(
                 self.proposal.command,
-                Command::Vm(VmCommand::Restart { .. } | VmCommand::TakeOver { .. } | VmCommand::Hung { .. })
+                Command::Vm(
+                    VmCommand::RestartElsewhere { .. } | VmCommand::TakeOver { .. } | VmCommand::ReportHang { .. }
+                )
             );
         // Older daemons have no notifications, and every node must store the same event.
         let notifies = self.state.level >= HEALING_SINCE && (trigger.is_some() || is_failover);
@@ -801,13 +831,13 @@ impl LogEntryApplier<'_> {
             Some(trigger) if starts_operation => format!("{}, because {trigger}", text.as_ref()),
             Some(_) | None => text.as_ref().into(),
         };
-        self.notice(notice, subject, &text);
+        self.append_event(notice, subject, &text);
     }
 
     /// Appends an event, and drops the oldest one if the list is full.
-    fn notice(&mut self, notice: Option<Notice>, subject: EventSubject, text: &str) {
+    fn append_event(&mut self, notice: Option<Notice>, subject: EventSubject, text: &str) {
         let state = &mut *self.state;
-        if state.events.len() >= ClusterLimits::at(state.level).events {
+        if state.events.len() >= ClusterLimits::at_level(state.level).events {
             state.events.pop_front();
         }
         state.last_event += 1;

@@ -63,7 +63,8 @@ pub struct BackupRepository {
     pub name: String,
     pub settings: RepositorySettings,
     /// The time at which it was added.
-    pub added: UnixMs,
+    #[serde(rename = "added")]
+    pub added_at: UnixMs,
     /// The time until which its objects are known to be locked.
     pub locked_until: Option<UnixMs>,
     /// The backups that it must have. None are added while it is read-only.
@@ -128,10 +129,11 @@ pub struct BackupJob {
     pub name: String,
     pub settings: BackupJobSettings,
     /// The due time of its last run, or a later change of its schedule. Only a later run is accepted.
-    pub last_due: UnixMs,
-    /// The latest values that `last_due` had before, oldest first. It returns to one if a wrong clock has set it.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub earlier_dues: Vec<UnixMs>,
+    #[serde(rename = "last_due")]
+    pub last_due_at: UnixMs,
+    /// The latest values that `last_due_at` had before, oldest first. It returns to one if a wrong clock has set it.
+    #[serde(rename = "earlier_dues", default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier_due_times: Vec<UnixMs>,
     /// The VMs that it names and that were deleted, with their last names. A VM that takes such a name joins the job.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub deleted_vms: BTreeMap<VmId, String>,
@@ -147,11 +149,14 @@ pub struct BackupJobSettings {
     /// The times of its runs.
     pub schedule: String,
     /// The time zone of the schedule and of the retention policy.
-    pub zone: String,
+    #[serde(rename = "zone")]
+    pub time_zone: String,
     /// The retention policy.
-    pub keep: String,
+    #[serde(rename = "keep")]
+    pub retention: String,
     /// The restore test that follows each backup.
-    pub proof: Option<ProofSettings>,
+    #[serde(rename = "proof")]
+    pub restore_test: Option<RestoreTestSettings>,
     /// It begins no runs by itself.
     pub paused: bool,
     /// The time after which an unfinished backup is reported, in milliseconds.
@@ -175,7 +180,7 @@ pub enum VmSelection {
 
 /// The conditions under which a restore test passes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProofSettings {
+pub struct RestoreTestSettings {
     /// A command that must succeed in the guest. Without one, its guest agent must respond.
     pub check: Option<String>,
     /// The time that the guest has for that, in milliseconds.
@@ -194,7 +199,8 @@ pub struct BackupTask {
     /// The work to do.
     pub work: BackupWork,
     /// The time at which it was queued.
-    pub queued: UnixMs,
+    #[serde(rename = "queued")]
+    pub queued_at: UnixMs,
     /// The node that queued it, or last claimed it.
     pub node: NodeId,
     /// The daemon that last claimed it.
@@ -215,14 +221,17 @@ pub enum BackupWork {
         /// Read the unchanged blocks, too.
         full: bool,
         /// The restore test that follows a success.
-        proof: Option<ProofSettings>,
+        #[serde(rename = "proof")]
+        restore_test: Option<RestoreTestSettings>,
     },
     /// Boot a backup as a temporary VM.
-    Prove {
+    #[serde(rename = "Prove")]
+    RestoreTest {
         /// The backup's ID.
         backup: u64,
         /// The conditions.
-        proof: ProofSettings,
+        #[serde(rename = "proof")]
+        settings: RestoreTestSettings,
     },
     /// Free the space of deleted backups.
     Prune,
@@ -337,7 +346,7 @@ impl BackupJob {
     /// True if its last run is so far after `now` that one of the two comes from a wrong clock.
     #[must_use]
     pub const fn is_ahead_of(&self, now: UnixMs) -> bool {
-        self.last_due > now.saturating_add(BACKUP_CLOCK_SKEW_MS_MAX)
+        self.last_due_at > now.saturating_add(BACKUP_CLOCK_SKEW_MS_MAX)
     }
 }
 
@@ -371,7 +380,7 @@ impl BackupTask {
 
     /// The time of its end, if it has succeeded.
     #[must_use]
-    pub fn succeeded(&self) -> Option<UnixMs> {
+    pub fn succeeded_at(&self) -> Option<UnixMs> {
         let (at, result) = self.ended.as_ref()?;
         match result {
             BackupTaskResult::BackedUp(_) | BackupTaskResult::Passed | BackupTaskResult::Pruned { .. } => Some(*at),

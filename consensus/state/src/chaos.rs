@@ -125,7 +125,7 @@ impl FaultKind {
 
     /// Describes a node that has this fault.
     #[must_use]
-    pub const fn state(self) -> &'static str {
+    pub const fn node_state_text(self) -> &'static str {
         match self {
             Self::Kill => "down",
             Self::KillVm => "killing a VM",
@@ -165,7 +165,8 @@ pub struct FaultInjectionPermission {
     /// The permitted kinds.
     pub kinds: BTreeSet<FaultKind>,
     /// Number of faults that may still begin.
-    pub left: u32,
+    #[serde(rename = "left")]
+    pub faults_left: u32,
 }
 
 /// A fault of one node.
@@ -193,7 +194,7 @@ impl InjectedFault {
     /// Describes its node's state: `down due to an injected fault until 14:05:10 UTC (ada)`.
     #[must_use]
     pub fn describe(&self) -> String {
-        let state = self.kind.state();
+        let state = self.kind.node_state_text();
         let operator = &self.operator;
         match self.kind.one_shot_ms_max() {
             None => format!("{state} due to an injected fault until {} ({operator})", time_of_day(self.until)),
@@ -232,7 +233,8 @@ pub enum FaultRefusal {
     NotAllowed,
     /// The permission that the proposer saw was replaced by another.
     #[error("the permission for faults was replaced in the meantime; see `pollux chaos list`, and try again")]
-    AllowedAnew,
+    #[serde(rename = "AllowedAnew")]
+    PermissionReplaced,
     /// The permission is for other nodes.
     #[error("no faults are allowed on {node}; `pollux chaos list` shows the allowed nodes")]
     OtherNodes { node: NodeId },
@@ -241,19 +243,22 @@ pub enum FaultRefusal {
     OtherKinds { kind: FaultKind },
     /// All permitted faults have happened.
     #[error("all faults that {operator} allowed are used up; allow more with `pollux chaos allow`")]
-    UsedUp {
+    #[serde(rename = "UsedUp")]
+    PermissionUsedUp {
         /// The user who gave the permission.
         operator: String,
     },
     /// The fault would outlast the permission.
     #[error("faults are allowed until {} only: choose a shorter one, or allow more time", time_of_day(*.until))]
-    TooLate {
+    #[serde(rename = "TooLate")]
+    OutlastsPermission {
         /// The time at which the permission expires.
         until: UnixMs,
     },
     /// Another fault is in force.
     #[error("one fault at a time: {node} is {state}; wait, or end that one with `pollux chaos abort`")]
-    OneAtATime {
+    #[serde(rename = "OneAtATime")]
+    AnotherFaultActive {
         /// The node that has it.
         node: NodeId,
         /// The state of that node.
@@ -314,7 +319,7 @@ impl ChaosState {
         let now = fault.since;
         // Two faults at once could cost the quorum.
         if one_at_a_time && let Some(other) = self.blocking_fault(now) {
-            return Err(FaultRefusal::OneAtATime { node: other.node, state: other.describe() });
+            return Err(FaultRefusal::AnotherFaultActive { node: other.node, state: other.describe() });
         }
 
         let Some(permission) = self.permission.as_mut().filter(|permission| now < permission.until) else {
@@ -322,7 +327,7 @@ impl ChaosState {
         };
         // The permission was replaced after this fault was requested, and the request does not carry over.
         if permission.id != permission_id {
-            return Err(FaultRefusal::AllowedAnew);
+            return Err(FaultRefusal::PermissionReplaced);
         }
         if !permission.nodes.contains(&fault.node) {
             return Err(FaultRefusal::OtherNodes { node: fault.node });
@@ -331,13 +336,13 @@ impl ChaosState {
             return Err(FaultRefusal::OtherKinds { kind: fault.kind });
         }
         if fault.until > permission.until {
-            return Err(FaultRefusal::TooLate { until: permission.until });
+            return Err(FaultRefusal::OutlastsPermission { until: permission.until });
         }
-        if permission.left == 0 {
-            return Err(FaultRefusal::UsedUp { operator: permission.operator.clone() });
+        if permission.faults_left == 0 {
+            return Err(FaultRefusal::PermissionUsedUp { operator: permission.operator.clone() });
         }
 
-        permission.left -= 1;
+        permission.faults_left -= 1;
         let operator = permission.operator.clone();
         Ok(self.fault.insert(InjectedFault { operator, ..fault }))
     }

@@ -45,7 +45,8 @@ pub struct Proposal {
     /// Chosen at random by the proposer; kept through retries.
     pub id: OpId,
     /// The proposer. The node that appends the entry checks this against the proposer's certificate.
-    pub by: NodeId,
+    #[serde(rename = "by")]
+    pub proposer: NodeId,
     /// The time, by the proposer's clock.
     pub at: UnixMs,
     /// The remote user who requested it, as authenticated by the proposer.
@@ -55,8 +56,8 @@ pub struct Proposal {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scope: Option<alloc::boxed::Box<crate::access_scope::AccessScope>>,
     /// The reason why the cluster proposes it without a user. The operation that it starts keeps this.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub trigger: Option<String>,
+    #[serde(rename = "trigger", default, skip_serializing_if = "Option::is_none")]
+    pub automatic_reason: Option<String>,
     /// The change.
     pub command: Command,
 }
@@ -91,7 +92,9 @@ pub enum Command {
     #[serde(skip)]
     Image(ImageCommand),
     /// The first entry of a cluster's log. Outcome: [`ApplyOutcome::Joined`] with the first node.
-    Found {
+    #[serde(rename = "Found")]
+    #[cfg_attr(test, strum(serialize = "Found"))]
+    Bootstrap {
         /// The cluster's identity.
         cluster: ClusterId,
         /// The first node's name.
@@ -124,18 +127,20 @@ pub enum Command {
         /// SHA-256 of its public key.
         key: [u8; 32],
     },
-    /// `by`'s daemon started. Outcome: [`ApplyOutcome::Incarnation`]. From here on every earlier incarnation of `by` is
-    /// dead.
+    /// `proposer`'s daemon started. Outcome: [`ApplyOutcome::Incarnation`]. From here on every earlier incarnation of
+    /// `proposer` is dead.
     StartIncarnation {
         /// The previous incarnation that the daemon read. With it, a late proposal of a dead process cannot end the
         /// living incarnation.
-        after: Incarnation,
+        #[serde(rename = "after")]
+        previous_incarnation: Incarnation,
         /// The address at which it listens now.
         address: SocketAddr,
         /// The host info that it detected.
-        facts: HostCapabilities,
+        #[serde(rename = "facts")]
+        capabilities: HostCapabilities,
     },
-    /// A new VM, stopped or to be started, on `home`. Outcome: [`ApplyOutcome::Created`].
+    /// A new VM, stopped or to be started, on `home`. Outcome: [`ApplyOutcome::VmCreated`].
     CreateVm {
         /// The specification.
         spec: VmSpec,
@@ -146,34 +151,40 @@ pub enum Command {
     /// A user cancels an operation.
     Cancel { op: OpId },
     /// The target of a completed migration saw the guest's first frame leave.
-    HeardAgain {
+    #[serde(rename = "HeardAgain")]
+    #[cfg_attr(test, strum(serialize = "HeardAgain"))]
+    RecordDowntime {
         op: OpId,
         /// Time without any frame from the guest, in milliseconds since the pause at the source.
-        silence_ms: u32,
+        #[serde(rename = "silence_ms")]
+        network_downtime_ms: u32,
     },
     /// Remove a node permanently: from here on its ID, certificate and key are refused (safety rule 19). Refused while
     /// it owns a VM or takes part in a migration.
     RemoveNode {
         node: NodeId,
         /// The incarnation that the user saw.
-        after: Incarnation,
+        #[serde(rename = "after")]
+        expected_incarnation: Incarnation,
         /// The new home of stopped VMs that have theirs on this node.
-        heir: NodeId,
+        #[serde(rename = "heir")]
+        new_home: NodeId,
         /// An operator declared the host lost: VMs due to start there are set to stopped and await manual action.
         /// Without this, such a VM blocks the removal.
         lost: bool,
     },
-    /// A directory of `by`, which has checked it, becomes a pool. Outcome: [`ApplyOutcome::PoolAdded`].
+    /// A directory of `proposer`, which has checked it, becomes a pool. Outcome: [`ApplyOutcome::PoolAdded`].
     AddPool {
-        /// Its name, unique on `by`.
+        /// Its name, unique on `proposer`.
         name: String,
         /// Its path on that node.
         path: String,
     },
-    /// A pool's storage is now attached to `by`, which has checked it: the previous host is dead or was reinstalled.
+    /// A pool's storage is now attached to `proposer`, which has checked it: the previous host is dead or was
+    /// reinstalled.
     AdoptPool {
         pool: PoolId,
-        /// Its path on `by`.
+        /// Its path on `proposer`.
         path: String,
     },
     /// Remove a pool without replicas.
@@ -192,21 +203,26 @@ pub enum Command {
         /// Each volume, with its snapshot.
         volumes: Vec<VolumeRollback>,
     },
-    /// After a takeover: `by` has persisted what it needs to roll these replicas back to the VM's last epoch. From here
-    /// on only their content is valid, and whoever opens one completes the rollback (safety rule 13).
+    /// After a takeover: `proposer` has persisted what it needs to roll these replicas back to the VM's last epoch.
+    /// From here on only their content is valid, and whoever opens one completes the rollback (safety rule 13).
     RewindVolumes {
-        /// One replica of each volume, with the generation under which `by` writes to it.
+        /// One replica of each volume, with the generation under which `proposer` writes to it.
         replicas: Vec<(VolumeId, Generation, ReplicaId)>,
     },
     /// Records an event about the availability of a host, or of the quorum.
-    Observed {
-        /// The observation of `by`.
+    #[serde(rename = "Observed")]
+    #[cfg_attr(test, strum(serialize = "Observed"))]
+    RecordAvailability {
+        /// The observation of `proposer`.
         what: NodeOrQuorumChange,
     },
     /// A user pauses, forces or resumes automatic restarts on other nodes.
-    SetHealing {
+    #[serde(rename = "SetHealing")]
+    #[cfg_attr(test, strum(serialize = "SetHealing"))]
+    SetHaOverrides {
         /// The new settings.
-        healing: HaRestartOverrides,
+        #[serde(rename = "healing")]
+        overrides: HaRestartOverrides,
     },
     /// Replace the labels of a node.
     LabelNode {
@@ -241,7 +257,7 @@ pub enum Command {
         /// The link; `None`: remove it.
         link: Option<NodeLink>,
     },
-    /// `by` reports which of its bridges have lost their uplink.
+    /// `proposer` reports which of its bridges have lost their uplink.
     ReportUplinks {
         /// All such bridges.
         lost: BTreeSet<String>,
@@ -249,15 +265,17 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
         present: BTreeSet<String>,
     },
-    /// `by` has stored a copy of the cluster's CA key.
+    /// `proposer` has stored a copy of the cluster's CA key.
     CaKeyStored {},
-    /// The daemon of `by` is about to exit, and no other follows at once.
+    /// The daemon of `proposer` is about to exit, and no other follows at once.
     AnnounceExit {
         /// The exiting daemon.
         incarnation: Incarnation,
     },
-    /// The exiting daemon of `by` finds that no quorum will be left. The guests that need one shut down.
-    EndQuorum {
+    /// The exiting daemon of `proposer` finds that no quorum will be left. The guests that need one shut down.
+    #[serde(rename = "EndQuorum")]
+    #[cfg_attr(test, strum(serialize = "EndQuorum"))]
+    AnnounceQuorumEnd {
         /// The exiting daemon.
         incarnation: Incarnation,
     },
@@ -266,11 +284,12 @@ pub enum Command {
     /// Let VMs start again after the cluster's shutdown.
     ResumeVms {
         /// The ID of the phase that the proposer saw.
-        after: OpId,
+        #[serde(rename = "after")]
+        expected_phase_id: OpId,
         /// The lowest priority that may start; `None`: all may, and the shutdown is over.
         priority: Option<VmPlacementPriority>,
     },
-    /// `by` starts an import or an export, or starts one again that its previous daemon left unfinished.
+    /// `proposer` starts an import or an export, or starts one again that its previous daemon left unfinished.
     StartJob {
         job: OpId,
         /// The daemon that runs it.
@@ -280,13 +299,13 @@ pub enum Command {
         /// The request, as the daemon encodes it.
         request: String,
     },
-    /// A job of `by` has ended, or was never started.
+    /// A job of `proposer` has ended, or was never started.
     EndJob {
         job: OpId,
         /// The reason why it failed.
         failure: Option<String>,
     },
-    /// Start balancing the hosts. Outcome: [`ApplyOutcome::Accepted`].
+    /// Start balancing the hosts. Outcome: [`ApplyOutcome::OperationAccepted`].
     BeginBalance {},
     /// The leader finds no further migration worth making.
     EndBalance { op: OpId },
@@ -301,7 +320,8 @@ pub struct VolumeRollback {
     /// The version of the set that the user saw.
     pub version: u64,
     /// The snapshot.
-    pub to: VolumeId,
+    #[serde(rename = "to")]
+    pub snapshot: VolumeId,
     /// Replicas of the snapshot whose nodes can copy them now.
     pub sources: BTreeSet<ReplicaId>,
 }
@@ -311,16 +331,19 @@ pub struct VolumeRollback {
 pub enum ApplyOutcome {
     /// The change was made.
     Done,
-    /// `Found`, `Join`: the node's id.
+    /// `Bootstrap`, `Join`: the node's id.
     Joined(NodeId),
     /// `StartIncarnation`: the new incarnation.
     Incarnation(Incarnation),
     /// `CreateVm`: its id.
-    Created(VmId),
-    /// `BeginMove`: the operation was accepted.
-    Accepted(OpId),
+    #[serde(rename = "Created")]
+    VmCreated(VmId),
+    /// `BeginMigration`: the operation was accepted.
+    #[serde(rename = "Accepted")]
+    OperationAccepted(OpId),
     /// A change of ownership, of a VM or of a volume: the resulting generation.
-    Owned(Generation),
+    #[serde(rename = "Owned")]
+    NewGeneration(Generation),
     /// Nothing changed.
     Refused(Refusal),
     /// `AddPool`: its id.
@@ -330,7 +353,8 @@ pub enum ApplyOutcome {
     /// `AddReplica`: its id.
     ReplicaAdded(ReplicaId),
     /// An entry about the in-sync set: the resulting version.
-    Set(u64),
+    #[serde(rename = "Set")]
+    NewSetVersion(u64),
     /// `QueueBackupTask`: its id.
     TaskQueued(BackupTaskId),
 }
@@ -377,24 +401,24 @@ impl Command {
     pub fn declares_dead(&self) -> bool {
         matches!(
             self,
-            Self::Vm(VmCommand::ReleaseLost { .. } | VmCommand::TakeBack { .. })
-                | Self::Volume(VolumeCommand::AcceptReplica { .. })
+            Self::Vm(VmCommand::ReleaseFromLostHost { .. } | VmCommand::TakeBack { .. })
+                | Self::Volume(VolumeCommand::ForceStaleReplica { .. })
                 | Self::AdoptPool { .. }
         )
     }
 
-    /// The VM, generation and term of a `Restart`. The leader accepts it only once all leases that it granted to the
-    /// VM's owner have expired, and records the term in which it waited.
+    /// The VM, generation and term of a `RestartElsewhere`. The leader accepts it only once all leases that it granted
+    /// to the VM's owner have expired, and records the term in which it waited.
     #[must_use]
-    pub fn lease_wait(&mut self) -> Option<(VmId, Generation, &mut u64)> {
-        let Self::Vm(VmCommand::Restart { vm, expect, term, .. }) = self else { return None };
+    pub fn restart_awaiting_lease(&mut self) -> Option<(VmId, Generation, &mut u64)> {
+        let Self::Vm(VmCommand::RestartElsewhere { vm, expect, term, .. }) = self else { return None };
         Some((*vm, *expect, term))
     }
 
-    /// Records how long a `Restart` has waited since it was first proposed, in milliseconds. For display only.
-    pub fn record_wait(&mut self, ms: u32) {
-        if let Self::Vm(VmCommand::Restart { silence, .. }) = self {
-            silence.decided_ms = ms;
+    /// Records how long a `RestartElsewhere` has waited since it was first proposed, in milliseconds. For display only.
+    pub fn record_lease_wait(&mut self, ms: u32) {
+        if let Self::Vm(VmCommand::RestartElsewhere { delays, .. }) = self {
+            delays.decision_ms = ms;
         }
     }
 

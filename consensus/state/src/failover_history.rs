@@ -44,47 +44,56 @@ pub struct CompletedFailover {
     /// The time at which the outage was over, by the clock of `to`.
     pub at: UnixMs,
     /// Its length.
-    pub parts: OutageBreakdown,
+    #[serde(rename = "parts")]
+    pub breakdown: OutageBreakdown,
 }
 
 /// The consecutive phases of an outage, in milliseconds.
 ///
-/// Each is measured on one node's monotonic clock: the leader's for `noticed_ms` and `decided_ms` of a restart, the new
-/// owner's for all others. They add up, but instants are not comparable across hosts or clients. The sum differs from
-/// the downtime that a client measures: it starts at the old owner's last sign of life, up to a quarter of a second
-/// before the failure, and omits the tens of milliseconds that a restart's entry takes to reach the new owner.
+/// Each is measured on one node's monotonic clock: the leader's for `detection_ms` and `decision_ms` of a restart, the
+/// new owner's for all others. They add up, but instants are not comparable across hosts or clients. The sum differs
+/// from the downtime that a client measures: it starts at the old owner's last sign of life, up to a quarter of a
+/// second before the failure, and omits the tens of milliseconds that a restart's entry takes to reach the new owner.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OutageBreakdown {
     /// Time until another node reacted to the unresponsive owner. `None`: the owner was alive and handed the VM over.
-    pub noticed_ms: Option<u32>,
+    #[serde(rename = "noticed_ms")]
+    pub detection_ms: Option<u32>,
     /// From then until the new owner was committed.
-    pub decided_ms: u32,
+    #[serde(rename = "decided_ms")]
+    pub decision_ms: u32,
     /// From then until the guest ran: loaded from its copy, or begun to boot.
-    pub started_ms: u32,
+    #[serde(rename = "started_ms")]
+    pub startup_ms: u32,
     /// From then until its first frame left. `None`: it has no NIC, or sent nothing.
-    pub heard_ms: Option<u32>,
+    #[serde(rename = "heard_ms")]
+    pub first_frame_ms: Option<u32>,
 }
 
 impl OutageBreakdown {
     /// Length of the outage, in milliseconds.
     #[must_use]
     pub fn total_ms(&self) -> u32 {
-        let parts =
-            [self.noticed_ms.unwrap_or_default(), self.decided_ms, self.started_ms, self.heard_ms.unwrap_or_default()];
+        let parts = [
+            self.detection_ms.unwrap_or_default(),
+            self.decision_ms,
+            self.startup_ms,
+            self.first_frame_ms.unwrap_or_default(),
+        ];
         parts.into_iter().fold(0, u32::saturating_add)
     }
 }
 
 impl fmt::Display for OutageBreakdown {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { noticed_ms, decided_ms, started_ms, heard_ms } = self;
-        match noticed_ms {
+        let Self { detection_ms, decision_ms, startup_ms, first_frame_ms } = self;
+        match detection_ms {
             Some(ms) => write!(f, "detected after {ms} ms")?,
             None => f.write_str("handed over")?,
         }
-        write!(f, ", decided in {decided_ms} ms, started in {started_ms} ms")?;
-        match heard_ms {
+        write!(f, ", decided in {decision_ms} ms, started in {startup_ms} ms")?;
+        match first_frame_ms {
             Some(ms) => write!(f, ", first packet after {ms} ms"),
             None => Ok(()),
         }
@@ -101,8 +110,8 @@ pub struct PendingFailover {
     /// The new owner; for a restart the incarnation that is to become it.
     pub to: Owner,
     /// The leader's timings for a restart.
-    #[serde(default)]
-    pub silence: MeasuredHaRestartDelays,
+    #[serde(rename = "silence", default)]
+    pub restart_delays: MeasuredHaRestartDelays,
 }
 
 /// Kind of a failover.
@@ -120,9 +129,11 @@ pub enum FailoverKind {
 #[serde(default)]
 pub struct MeasuredHaRestartDelays {
     /// Time for which the host was unresponsive before the leader proposed the restart, in milliseconds.
-    pub noticed_ms: u32,
+    #[serde(rename = "noticed_ms")]
+    pub detection_ms: u32,
     /// From then until the leader appended the entry, in milliseconds: the host's lease had to end first.
-    pub decided_ms: u32,
+    #[serde(rename = "decided_ms")]
+    pub decision_ms: u32,
 }
 
 impl MeasuredHaRestartDelays {

@@ -99,7 +99,7 @@ impl FailureDetector {
 
     /// Updates the members: timeouts of new ones start now, and former ones are dropped.
     pub fn set_nodes(&mut self, nodes: impl IntoIterator<Item = NodeId>, now_ms: u64) {
-        let at_ms = self.advance(now_ms);
+        let at_ms = self.advance_clock(now_ms);
         let mut known = core::mem::take(&mut self.nodes);
         for node in nodes {
             let last =
@@ -110,7 +110,7 @@ impl FailureDetector {
 
     /// Records a heartbeat. It is ignored if the sender is no member or an earlier incarnation.
     pub fn record_heartbeat(&mut self, node: NodeId, incarnation: Incarnation, log: RaftLogHealth, now_ms: u64) {
-        let at_ms = self.advance(now_ms);
+        let at_ms = self.advance_clock(now_ms);
         if let Some(last) = self.nodes.get_mut(&node)
             && last.incarnation.is_none_or(|latest| incarnation >= latest)
         {
@@ -133,7 +133,7 @@ impl FailureDetector {
     }
 
     /// Treats a clock that goes back as stopped, which neither advances nor resets a timeout.
-    fn advance(&mut self, now_ms: u64) -> u64 {
+    fn advance_clock(&mut self, now_ms: u64) -> u64 {
         self.now_ms = self.now_ms.max(now_ms);
         self.now_ms
     }

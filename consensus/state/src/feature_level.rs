@@ -72,7 +72,7 @@ pub const LOCKSTEP_HOTPLUG_SINCE: u32 = 6;
 /// The level from which a daemon can be asked whether it has retained memory of a guest.
 pub const RETAINED_MEMORY_SINCE: u32 = 6;
 /// The level from which the log counts the time for which VMs lack their protection.
-pub const EXPOSURE_SINCE: u32 = 6;
+pub const UNPROTECTED_TIME_SINCE: u32 = 6;
 /// The level from which VMs have screens and CD-ROM drives.
 pub const SCREENS_SINCE: u32 = 6;
 /// The level from which there are users.
@@ -91,9 +91,9 @@ pub const REWINDS_SINCE: u32 = 7;
 /// The level from which events record failed hosts and a lost quorum.
 pub const AVAILABILITY_SINCE: u32 = 7;
 /// The level from which a VM's time without protection includes that in which its volumes prevent a restart.
-pub const STORAGE_EXPOSURE_SINCE: u32 = 7;
+pub const STORAGE_UNPROTECTED_TIME_SINCE: u32 = 7;
 /// The level from which one conditional entry can change all settings of a VM.
-pub const REVISIONS_SINCE: u32 = 7;
+pub const CONDITIONAL_CHANGES_SINCE: u32 = 7;
 /// The level from which the cluster rebuilds replicas, evacuates hosts, knows racks and sends notifications.
 pub const HEALING_SINCE: u32 = 7;
 /// The level from which lockstep protects a VM with a TPM.
@@ -163,12 +163,13 @@ impl Command {
             Self::Image(_) => IMAGES_SINCE,
             Self::CreateVm { spec, .. } => spec_level(spec),
             Self::CreateVolume { size, .. } => volume_size_level(*size),
-            Self::AnnounceExit { .. } | Self::EndQuorum { .. } | Self::ShutDownCluster {} | Self::ResumeVms { .. } => {
-                SHUTDOWN_SINCE
-            }
+            Self::AnnounceExit { .. }
+            | Self::AnnounceQuorumEnd { .. }
+            | Self::ShutDownCluster {}
+            | Self::ResumeVms { .. } => SHUTDOWN_SINCE,
             Self::ReportUplinks { present, .. } if !present.is_empty() => UPLINK_INVENTORY_SINCE,
             Self::RewindVolumes { .. } => REWINDS_SINCE,
-            Self::Observed { .. } => AVAILABILITY_SINCE,
+            Self::RecordAvailability { .. } => AVAILABILITY_SINCE,
             Self::ChangeSettings { .. }
             | Self::SetRack { .. }
             | Self::SetLink { .. }
@@ -178,18 +179,18 @@ impl Command {
             | Self::EndJob { .. }
             | Self::BeginBalance {}
             | Self::EndBalance { .. }
-            | Self::DrainNode { drain: Some(DrainSpec { replicas: true, .. }), .. } => HEALING_SINCE,
+            | Self::DrainNode { drain: Some(DrainSpec { evacuates_replicas: true, .. }), .. } => HEALING_SINCE,
             Self::AddToken { witness: true, .. } => WITNESS_SINCE,
             // These commands came with levels 4 and 3, and have no constant of their own.
             Self::RollBack { .. } | Self::AdoptPool { .. } => 4,
-            Self::SetHealing { .. } | Self::LabelNode { .. } | Self::DrainNode { .. } => 3,
+            Self::SetHaOverrides { .. } | Self::LabelNode { .. } | Self::DrainNode { .. } => 3,
             // Level 0: every version understands these.
-            Self::Found { .. }
+            Self::Bootstrap { .. }
             | Self::AddToken { .. }
             | Self::Join { .. }
             | Self::StartIncarnation { .. }
             | Self::Cancel { .. }
-            | Self::HeardAgain { .. }
+            | Self::RecordDowntime { .. }
             | Self::RemoveNode { .. }
             | Self::AddPool { .. }
             | Self::RemovePool { .. } => 0,
@@ -320,7 +321,7 @@ pub(crate) fn spec_change_level(change: &VmSpecChange) -> u32 {
     if disk_layout.is_some() {
         DISK_LAYOUTS_SINCE
     } else if placement.is_some() || protection.is_some() || expect.is_some() {
-        REVISIONS_SINCE
+        CONDITIONAL_CHANGES_SINCE
     } else if is_for_large_guest {
         LARGE_GUESTS_SINCE
     } else if annotations.is_some() {
@@ -358,9 +359,9 @@ fn volume_command_level(command: &VolumeCommand) -> u32 {
         | VolumeCommand::ReportMismatch { .. } => HEALING_SINCE,
         VolumeCommand::GrowVolume { size, .. } => volume_size_level(*size),
         VolumeCommand::RenameVolume { .. }
-        | VolumeCommand::AcceptReplica { .. }
+        | VolumeCommand::ForceStaleReplica { .. }
         | VolumeCommand::Snapshot { .. }
-        | VolumeCommand::KeepSnapshot { .. }
+        | VolumeCommand::FinishSnapshot { .. }
         | VolumeCommand::CloneVolume { .. }
         | VolumeCommand::HoldVolume { purpose: VolumeHoldPurpose::Snapshot, .. } => 4,
         VolumeCommand::DeleteVolume { .. }
@@ -373,10 +374,10 @@ fn volume_command_level(command: &VolumeCommand) -> u32 {
         | VolumeCommand::AttachVolume { .. }
         | VolumeCommand::DetachVolume { .. }
         | VolumeCommand::HoldVolume { .. }
-        | VolumeCommand::DropVolume { .. }
-        | VolumeCommand::BeginVolumeMove { .. }
-        | VolumeCommand::Compared { .. }
-        | VolumeCommand::EndVolumeMove { .. } => 0,
+        | VolumeCommand::ReleaseHold { .. }
+        | VolumeCommand::BeginStorageMigration { .. }
+        | VolumeCommand::RecordComparison { .. }
+        | VolumeCommand::EndStorageMigration { .. } => 0,
     }
 }
 
@@ -446,19 +447,19 @@ impl ClusterState {
     /// Checks that all nodes understand `command`.
     ///
     /// # Errors
-    /// [`Refusal::NotYet`].
+    /// [`Refusal::LevelTooLow`].
     pub fn check_level(&self, rules: &ApplySafetyChecks, command: &Command) -> Result<(), Refusal> {
         let needed = rules.required_level(command);
         let cluster = self.level;
-        if needed > cluster { Err(Refusal::NotYet { needed, cluster }) } else { Ok(()) }
+        if needed > cluster { Err(Refusal::LevelTooLow { needed, cluster }) } else { Ok(()) }
     }
 
     /// The nodes that keep the cluster from the next level, each with its own level.
     pub fn outdated_nodes(&self) -> impl Iterator<Item = (NodeId, u32)> {
         // A node whose daemon has never started has reported no level, and does not hold the cluster back.
         let started = self.nodes.values().filter(|node| node.incarnation != Incarnation::default());
-        let levels = started.map(|node| (node.id, node.facts.level()));
-        let highest = self.nodes.values().map(|node| node.facts.level()).max().unwrap_or_default();
+        let levels = started.map(|node| (node.id, node.capabilities.level()));
+        let highest = self.nodes.values().map(|node| node.capabilities.level()).max().unwrap_or_default();
         // If no node supports more than the others, no upgrade is under way and none is outdated.
         levels.filter(move |(_, level)| *level < highest && *level <= self.level)
     }
@@ -469,7 +470,7 @@ impl LogEntryApplier<'_> {
     pub(super) fn check_daemon_level(&self, node: &str, level: u32) -> Result<(), Refusal> {
         let cluster = self.state.level;
         if level < cluster {
-            return Err(Refusal::TooOld { node: node.into(), level, cluster });
+            return Err(Refusal::DaemonTooOld { node: node.into(), level, cluster });
         }
         Ok(())
     }
@@ -479,11 +480,11 @@ impl LogEntryApplier<'_> {
         // A node whose daemon has never started has reported no level. If it is too old, it is refused at its first
         // start.
         let started = self.state.nodes.values().filter(|node| node.incarnation != Incarnation::default());
-        let common = started.map(|node| node.facts.level()).min().unwrap_or_default();
+        let common = started.map(|node| node.capabilities.level()).min().unwrap_or_default();
         if common > self.state.level {
             self.state.level = common;
             let text = format!("all nodes support level {common}; older versions of pollux can no longer participate");
-            self.event(EventSubject::default(), text);
+            self.record_event(EventSubject::default(), text);
         }
     }
 }

@@ -12,16 +12,16 @@ use crate::{
 impl ClusterState {
     /// The reason why automatic restarts, rebuilds and migrations are suspended at `now`, if any.
     #[must_use]
-    pub fn suspension(&self, down: &BTreeSet<NodeId>, now: UnixMs) -> Option<HaSuspension> {
+    pub fn healing_suspension(&self, down: &BTreeSet<NodeId>, now: UnixMs) -> Option<HaSuspension> {
         if self.shutdowns.is_cluster_stopping() {
             return Some(HaSuspension::Shutdown);
         }
-        if now < self.healing.paused_until {
-            return Some(HaSuspension::Paused(self.healing.paused_until));
+        if now < self.ha_overrides.paused_until {
+            return Some(HaSuspension::Paused(self.ha_overrides.paused_until));
         }
         // The rest looks for a storm: so many nodes failing together that the network is the likelier cause. An
         // operator who has checked can turn that off for a while.
-        if now < self.healing.despite_storm_until {
+        if now < self.ha_overrides.despite_storm_until {
             return None;
         }
 
@@ -35,7 +35,7 @@ impl ClusterState {
             in_service += 1;
             if down.contains(&node.id) {
                 // A failure that the log has not recorded yet counts as happening now.
-                failure_times.push(self.availability.down_since.get(&node.id).copied().unwrap_or(now));
+                failure_times.push(self.recorded_availability.down_since.get(&node.id).copied().unwrap_or(now));
             }
         }
         // Failures count as one event if they follow each other before a rebuild would begin. The default delay caps
@@ -87,8 +87,11 @@ mod tests {
 
     #[test]
     fn ha_pause_expires_automatically() {
-        let healing = HaRestartOverrides { paused_until: 20, ..HaRestartOverrides::default() };
-        let state = ClusterState { healing, ..ClusterState::default() };
-        assert_eq!([19, 20].map(|now| state.suspension(&BTreeSet::new(), now)), [Some(HaSuspension::Paused(20)), None]);
+        let ha_overrides = HaRestartOverrides { paused_until: 20, ..HaRestartOverrides::default() };
+        let state = ClusterState { ha_overrides, ..ClusterState::default() };
+        assert_eq!(
+            [19, 20].map(|now| state.healing_suspension(&BTreeSet::new(), now)),
+            [Some(HaSuspension::Paused(20)), None]
+        );
     }
 }

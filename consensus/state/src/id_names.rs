@@ -95,7 +95,7 @@ impl ClusterState {
     /// True if an object has this name.
     fn is_name_in_use(&self, name: &str) -> bool {
         self.nodes.values().any(|node| node.name == name)
-            || self.removed.values().any(|node| node.name == name)
+            || self.removed_nodes.values().any(|node| node.name == name)
             || self.vm_named(name).is_some()
             || self.pools.values().any(|pool| pool.name == name)
             || self.volume_named(name).is_some()

@@ -20,7 +20,8 @@ use crate::{
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Images {
     /// By name.
-    pub named: BTreeMap<String, Arc<Image>>,
+    #[serde(rename = "named")]
+    pub by_name: BTreeMap<String, Arc<Image>>,
     /// The cached copies of their volumes.
     pub cached: Table<ReplicaId, CachedImageVolume>,
 }
@@ -62,7 +63,8 @@ pub struct Template {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CachedImageVolume {
     /// The image's volume.
-    pub of: VolumeId,
+    #[serde(rename = "of")]
+    pub image_volume: VolumeId,
     pub pool: PoolId,
     /// The volume as which it was filled. That is part of its file's name.
     pub filled_as: VolumeId,
@@ -72,6 +74,6 @@ impl Images {
     /// True if there are none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.named.is_empty()
+        self.by_name.is_empty()
     }
 }

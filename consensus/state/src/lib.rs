@@ -12,18 +12,18 @@
 //! those that raise it:
 //!
 //! ```text
-//!             Claim +              BeginMove            Switchover +
+//!             Claim +              BeginMigration            Switchover +
 //!   Stopped ----------> Running -------------> Moving ---------------> Arriving (owner: the target)
 //!      ^                 | ^ ^                  | |                      | |
-//!      |     Release +   | | |    AbortMove     | |      Arrived         | |
-//!      +-----------------' | '------------------' |      GiveBack +      | |
+//!      |     Release +   | | |    AbortMigration     | |      Arrived         | |
+//!      +-----------------' | '------------------' |      HandBack +      | |
 //!      |                   |                      |      TakeBack +      | |
 //!      |                   '----------------------|----------------------' |
-//!      |                 Release +                |        (GiveBack, TakeBack: the source again)
+//!      |                 Release +                |        (HandBack, TakeBack: the source again)
 //!      '------------------------------------------+------------------------'
 //! ```
-//! From each of the three phases on the right, `ReleaseLost +` leads to `Stopped` when an operator declares the owner's
-//! host off, and `Restart +` when the leader finds it silent and its lease expired.
+//! From each of the three phases on the right, `ReleaseFromLostHost +` leads to `Stopped` when an operator declares the
+//! owner's host off, and `Restart +` when the leader finds it silent and its lease expired.
 #![no_std]
 
 extern crate alloc;

@@ -22,7 +22,7 @@ pub struct ClusterLimits {
 impl ClusterLimits {
     /// The limits at this level.
     #[must_use]
-    pub const fn at(level: u32) -> Self {
+    pub const fn at_level(level: u32) -> Self {
         if level >= LARGE_CLUSTERS_SINCE {
             Self { vms: VMS_MAX, volumes: VOLUMES_MAX, events: EVENTS_MAX, outcomes: OUTCOMES_MAX, tokens: TOKENS_MAX }
         } else {
@@ -34,8 +34,8 @@ impl ClusterLimits {
 /// Members, dead ones included.
 pub const NODES_MAX: usize = 256;
 /// Removed nodes whose names and keys are remembered; the oldest make room for new ones. Ids are never reused even so,
-/// because new ones are above [`crate::ClusterState::last_node`].
-pub const REMOVED_MAX: usize = 256;
+/// because new ones are above [`crate::ClusterState::last_node_id`].
+pub const REMOVED_NODES_MAX: usize = 256;
 /// VMs.
 pub const VMS_MAX: usize = 8192;
 /// Join tokens, used ones included. Expired ones make room for new ones. All hosts can join within minutes.
@@ -94,7 +94,7 @@ pub const POOL_PATH_MAX: usize = 1024;
 pub const FAILURE_REASON_MAX: usize = 160;
 /// Maximum retention of an old replica after a storage migration, in milliseconds: four weeks. After that it is a
 /// backup, not a way to undo the migration.
-pub const KEEP_MS_MAX: u64 = 28 * 24 * 3_600_000;
+pub const OLD_REPLICA_RETENTION_MS_MAX: u64 = 28 * 24 * 3_600_000;
 
 /// Time for which the kernel lets frames of a VM in lockstep pass, in milliseconds, counted from the sending of the
 /// last epoch that the secondary acknowledged. It adds to every failover, so it is as short as a busy host allows.
@@ -108,7 +108,7 @@ pub const NAME_MAX: usize = 40;
 /// Length of a path, in bytes.
 pub const PATH_MAX: usize = 4096;
 /// Length of a kernel command line, in bytes.
-pub const APPEND_MAX: usize = 2048;
+pub const KERNEL_CMDLINE_MAX: usize = 2048;
 /// Length of the name of a bridge, in bytes: Linux's limit for an interface (`IFNAMSIZ` less its NUL).
 pub const BRIDGE_MAX: usize = 15;
 /// Length of a QEMU machine type, in bytes.
@@ -210,7 +210,7 @@ pub const REBUILD_AFTER_MS: core::ops::RangeInclusive<u64> = 10_000..=30 * 86_40
 /// Running rebuilds. They fit into [`RESERVED_OPERATIONS`].
 pub const REBUILDS_MAX: usize = 64;
 /// Length of the reason for an automatic operation, in bytes. Longer ones are cut.
-pub const TRIGGER_MAX: usize = 256;
+pub const AUTOMATIC_REASON_MAX: usize = 256;
 
 /// Imports and exports under way in the cluster.
 pub const JOBS_MAX: usize = 256;
@@ -248,7 +248,7 @@ pub const BACKUP_SETTING_MAX: usize = 256;
 /// Time after which an unfinished backup is reported, in milliseconds.
 pub const BACKUP_OVERDUE_MS: core::ops::RangeInclusive<u64> = 1_000..=30 * 86_400_000;
 /// Time for a guest to pass a restore test, in milliseconds.
-pub const PROOF_TIMEOUT_MS: core::ops::RangeInclusive<u64> = 5_000..=6 * 3_600_000;
+pub const RESTORE_TEST_TIMEOUT_MS: core::ops::RangeInclusive<u64> = 5_000..=6 * 3_600_000;
 /// Backup tasks, ended ones included. The oldest results make room for new tasks.
 pub const BACKUP_TASKS_MAX: usize = 3 * VMS_MAX;
 /// Attempts at one task. A migration, a failover or a stop of its VM interrupts a backup.

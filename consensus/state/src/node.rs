@@ -27,15 +27,19 @@ pub struct Node {
     /// The address at which its daemon listens (QUIC over UDP).
     pub address: SocketAddr,
     /// SHA-256 of the public key (SPKI) in its certificate.
-    pub key: [u8; 32],
+    #[serde(rename = "key")]
+    pub key_hash: [u8; 32],
     /// The current incarnation of its daemon; 0 until its first start.
     pub incarnation: Incarnation,
     /// Host info that its daemon detected at startup.
-    pub facts: HostCapabilities,
+    #[serde(rename = "facts")]
+    pub capabilities: HostCapabilities,
     /// The time at which it joined.
-    pub joined: UnixMs,
+    #[serde(rename = "joined")]
+    pub joined_at: UnixMs,
     /// True if it holds the cluster's CA key, so that it can admit others.
-    pub authority: bool,
+    #[serde(rename = "authority")]
+    pub holds_ca_key: bool,
     /// Labels by which users choose nodes for VMs.
     #[serde(default)]
     pub labels: BTreeSet<String>,
@@ -82,14 +86,14 @@ pub struct DrainSpec {
     /// The time at which the drain gives up and the remaining VMs stay; `None`: no limit.
     pub deadline: Option<UnixMs>,
     /// VMs that may stay.
-    #[serde(default)]
-    pub without: BTreeSet<VmId>,
+    #[serde(rename = "without", default)]
+    pub exempt_vms: BTreeSet<VmId>,
     /// Not a user's request: the leader reports that the deadline of this operation has passed. Never stored.
-    #[serde(default)]
-    pub over: Option<OpId>,
+    #[serde(rename = "over", default)]
+    pub timed_out_op: Option<OpId>,
     /// True if the replicas in its pools migrate away, too.
-    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
-    pub replicas: bool,
+    #[serde(rename = "replicas", default, skip_serializing_if = "core::ops::Not::not")]
+    pub evacuates_replicas: bool,
 }
 
 /// A node that is being drained, or has been.
@@ -109,7 +113,8 @@ pub struct RemovedNode {
     /// Its name. A new node may have it.
     pub name: String,
     /// SHA-256 of its public key, which cannot join again.
-    pub key: [u8; 32],
+    #[serde(rename = "key")]
+    pub key_hash: [u8; 32],
     /// The time of its removal.
     pub at: UnixMs,
     /// The position in the log at which it was removed.
@@ -134,13 +139,14 @@ pub struct HostCapabilities {
     /// Names of the bridges to which VMs can be attached.
     pub bridges: Vec<String>,
     /// The reason why dirty pages cannot be tracked, which prevents live migration from here; empty: they can.
-    pub tracking_refused: String,
+    #[serde(rename = "tracking_refused")]
+    pub dirty_tracking_error: String,
     /// Entries added by newer versions.
     pub extra: BTreeMap<String, String>,
 }
 
 /// Key in `extra`: whether the node holds the CA key.
-const AUTHORITY: &str = "authority";
+const HOLDS_CA_KEY: &str = "authority";
 /// Key prefix for missing capabilities.
 const MISSING_PREFIX: &str = "lacks ";
 
@@ -218,7 +224,7 @@ impl HostCapabilities {
     /// Records whether the host holds the cluster's CA key.
     #[must_use]
     pub fn with_ca_key(mut self, held: bool) -> Self {
-        self.extra.insert(AUTHORITY.into(), if held { "yes" } else { "no" }.into());
+        self.extra.insert(HOLDS_CA_KEY.into(), if held { "yes" } else { "no" }.into());
         self
     }
 
@@ -405,8 +411,8 @@ impl HostCapabilities {
 
     /// True if it holds the cluster's CA key; `None`: its daemon is too old to report it.
     #[must_use]
-    pub fn authority(&self) -> Option<bool> {
-        self.extra.get(AUTHORITY).map(|held| held == "yes")
+    pub fn holds_ca_key(&self) -> Option<bool> {
+        self.extra.get(HOLDS_CA_KEY).map(|held| held == "yes")
     }
 }
 
@@ -416,13 +422,15 @@ pub struct JoinTokenRecord {
     /// The name of the node that it admits.
     pub node_name: String,
     /// Refused from this moment on.
-    pub expires: UnixMs,
+    #[serde(rename = "expires")]
+    pub expires_at: UnixMs,
     /// The user of the token: the SHA-256 of the joiner's public key, and the id that it got. The same key may ask
     /// again, since its first answer may have been lost; any other is refused.
-    pub used: Option<([u8; 32], NodeId)>,
+    #[serde(rename = "used")]
+    pub used_by: Option<([u8; 32], NodeId)>,
     /// The node that created it. The token expires by that node's clock.
-    #[serde(default)]
-    pub by: Option<NodeId>,
+    #[serde(rename = "by", default)]
+    pub created_by: Option<NodeId>,
     /// True if it admits a witness.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub witness: bool,

@@ -31,7 +31,8 @@ pub struct NotifyChannel {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<SecretsId>,
     /// The number of the last event that it needs no message about.
-    pub delivered: u64,
+    #[serde(rename = "delivered")]
+    pub last_delivered_event: u64,
     /// The error of the last delivery, if it failed.
     pub failure: Option<String>,
 }

@@ -18,29 +18,33 @@ pub struct Operation {
     /// Its kind and subject.
     pub kind: OperationKind,
     /// A user asked to cancel it. It continues until the source acts on that.
-    pub cancel: bool,
+    #[serde(rename = "cancel")]
+    pub cancel_requested: bool,
     /// The position in the log at which it was accepted. It orders operations, independently of clocks.
-    pub index: u64,
+    #[serde(rename = "index")]
+    pub accepted_index: u64,
     /// The time at which it was accepted.
-    pub started: UnixMs,
+    #[serde(rename = "started")]
+    pub accepted_at: UnixMs,
     /// The time at which it left the queue; `None` while it waits for free slots on its nodes.
-    pub begun: Option<UnixMs>,
+    #[serde(rename = "begun")]
+    pub dequeued_at: Option<UnixMs>,
     /// The time and the result, once it has ended.
     pub ended: Option<(UnixMs, OperationResult)>,
     /// The reason why the cluster started it; `None` if a user did.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub trigger: Option<String>,
+    #[serde(rename = "trigger", default, skip_serializing_if = "Option::is_none")]
+    pub automatic_reason: Option<String>,
 }
 
 impl OperationResult {
     /// True if it achieved what the user asked for.
     #[must_use]
-    pub fn is_done(&self) -> bool {
+    pub fn is_success(&self) -> bool {
         match self {
             Self::Succeeded(_)
             | Self::VolumeMoved(_)
-            | Self::Relocated
-            | Self::Emptied
+            | Self::ColdMigrated
+            | Self::Drained
             | Self::Rebuilt
             | Self::Balanced => true,
             Self::Failed { .. } | Self::Cancelled => false,
@@ -51,22 +55,24 @@ impl OperationResult {
 impl Operation {
     /// True if it has ended and achieved what the user asked for.
     #[must_use]
-    pub fn is_done(&self) -> bool {
-        self.ended.as_ref().is_some_and(|(_, result)| result.is_done())
+    pub fn has_succeeded(&self) -> bool {
+        self.ended.as_ref().is_some_and(|(_, result)| result.is_success())
     }
 
     /// True if it is still queued.
     #[must_use]
     pub fn is_queued(&self) -> bool {
-        self.begun.is_none() && self.ended.is_none()
+        self.dequeued_at.is_none() && self.ended.is_none()
     }
 
     /// The name of its VM, volume or node, as it was when the operation was accepted.
     #[must_use]
-    pub fn subject(&self) -> &str {
+    pub fn subject_name(&self) -> &str {
         match &self.kind {
             OperationKind::Migrate { vm_name, .. } => vm_name,
-            OperationKind::MoveVolume { volume_name, .. } | OperationKind::Rebuild { volume_name, .. } => volume_name,
+            OperationKind::MigrateVolume { volume_name, .. } | OperationKind::Rebuild { volume_name, .. } => {
+                volume_name
+            }
             OperationKind::Balance => "",
             OperationKind::Drain { node_name, .. } => node_name,
         }
@@ -97,7 +103,8 @@ pub enum OperationKind {
     },
     /// A replica of a volume is replaced by one in another pool, whether or not the volume is in use. The volume has
     /// the progress: [`crate::volume::StorageMigration`].
-    MoveVolume {
+    #[serde(rename = "move_volume")]
+    MigrateVolume {
         volume: VolumeId,
         /// Its name, kept in case the volume is deleted.
         volume_name: String,
@@ -106,12 +113,15 @@ pub enum OperationKind {
         /// The new replica.
         to: ReplicaId,
         /// The location of the old replica, as `NODE:POOL`, kept for after its removal.
-        from_place: String,
+        #[serde(rename = "from_place")]
+        from_location: String,
         /// The location of the new replica, as `NODE:POOL`.
-        to_place: String,
+        #[serde(rename = "to_place")]
+        to_location: String,
         /// Time for which the old replica is kept in sync after the digests matched, in milliseconds. Until then the
         /// migration can be undone.
-        keep_ms: u64,
+        #[serde(rename = "keep_ms")]
+        retention_ms: u64,
         /// Limit on the copying rate, in bytes per second: see [`crate::limits::BANDWIDTH`]. `None`: as fast as the
         /// nodes allow.
         bandwidth: Option<u64>,
@@ -134,9 +144,11 @@ pub enum OperationKind {
         /// The new replica.
         to: ReplicaId,
         /// The location of the lost replica, as `NODE:POOL`; empty without one.
-        from_place: String,
+        #[serde(rename = "from_place")]
+        from_location: String,
         /// The location of the new replica, as `NODE:POOL`.
-        to_place: String,
+        #[serde(rename = "to_place")]
+        to_location: String,
     },
     /// The hosts are balanced: VMs migrate, in separate operations.
     Balance,
@@ -148,7 +160,7 @@ impl OperationKind {
     pub const fn bandwidth(&self) -> Option<u64> {
         match self {
             Self::Migrate { options, .. } => options.bandwidth,
-            Self::MoveVolume { bandwidth, .. } => *bandwidth,
+            Self::MigrateVolume { bandwidth, .. } => *bandwidth,
             Self::Drain { .. } | Self::Rebuild { .. } | Self::Balance => None,
         }
     }
@@ -169,9 +181,11 @@ pub struct MigrationOptions {
     /// allow.
     pub bandwidth: Option<u64>,
     /// The guest may be slowed down if it writes faster than its memory can be copied.
-    pub throttle: bool,
+    #[serde(rename = "throttle")]
+    pub may_throttle: bool,
     /// The guest is paused for the whole copy: a single pass over its memory, which certainly ends.
-    pub warm: bool,
+    #[serde(rename = "warm")]
+    pub pause_throughout: bool,
 }
 
 /// A volume that migrates with its VM: a new replica on the target replaces another one.
@@ -202,9 +216,11 @@ pub enum OperationResult {
     /// A volume has migrated, with these statistics.
     VolumeMoved(ReplicaCopyReport),
     /// The home of a stopped VM is now at the target.
-    Relocated,
+    #[serde(rename = "relocated")]
+    ColdMigrated,
     /// The node has no VMs left except those that may stay.
-    Emptied,
+    #[serde(rename = "emptied")]
+    Drained,
     /// The new replica is in sync.
     Rebuilt,
     /// No further migration would help.
@@ -239,12 +255,14 @@ pub struct MigrationReport {
     /// From the beginning to `Arrived`.
     pub total_ms: u64,
     /// The breakdown of the pause.
-    pub parts: MigrationPauseBreakdown,
+    #[serde(rename = "parts")]
+    pub pause_breakdown: MigrationPauseBreakdown,
     /// Largest part of its speed that the guest lost to throttling, in percent; 0: none.
     pub throttle_percent: u8,
     /// Time during which neither node let a frame of the guest pass, in milliseconds: from the pause at the source to
     /// the first frame at the target. `None`: the guest has not sent any yet.
-    pub silence_ms: Option<u32>,
+    #[serde(rename = "silence_ms")]
+    pub network_downtime_ms: Option<u32>,
 }
 
 /// The parts of a pause, in microseconds. They overlap: the device state is saved while the last pages travel, and

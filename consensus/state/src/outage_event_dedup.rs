@@ -32,9 +32,11 @@ pub struct OutageEventDedup {
     #[serde(default)]
     pub down_since: BTreeMap<NodeId, UnixMs>,
     /// The entry by which each node last went down.
-    pub(crate) went_down: BTreeMap<NodeId, u64>,
+    #[serde(rename = "went_down")]
+    pub(crate) down_at_index: BTreeMap<NodeId, u64>,
     /// The entry that last recorded a restored quorum.
-    pub(crate) quorum_restored: u64,
+    #[serde(rename = "quorum_restored")]
+    pub(crate) quorum_restored_index: u64,
 }
 
 impl OutageEventDedup {

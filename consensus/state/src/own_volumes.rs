@@ -20,7 +20,7 @@ pub fn is_named_after(volume: &str, vm: &str) -> bool {
 impl Volume {
     /// True if it is, or was, named like a volume that is created with `vm`.
     #[must_use]
-    pub fn was_made_with(&self, vm: &Vm) -> bool {
+    pub fn was_created_with(&self, vm: &Vm) -> bool {
         self.named_after == Some(vm.id) || is_named_after(&self.name, &vm.spec.name)
     }
 }

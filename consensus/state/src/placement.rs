@@ -113,7 +113,7 @@ pub struct FailoverPlan {
     /// VMs that continue or are restarted, each with its new node.
     pub moved: Vec<PlannedMigration>,
     /// VMs that should survive the loss and would not, each with the first reason.
-    pub down: Vec<(VmId, String)>,
+    pub stays_down: Vec<(VmId, String)>,
 }
 
 /// The effect on a VM of a simulated failure of its node.
@@ -168,8 +168,8 @@ pub struct VmScheduler<'a> {
     /// The targets of active and queued migrations.
     destination: BTreeMap<VmId, NodeId>,
     /// Symmetric: a rule of either VM binds both.
-    apart: BTreeMap<VmId, BTreeSet<VmId>>,
-    together: BTreeMap<VmId, BTreeSet<VmId>>,
+    anti_affinity: BTreeMap<VmId, BTreeSet<VmId>>,
+    affinity: BTreeMap<VmId, BTreeSet<VmId>>,
 }
 
 impl<'a> VmScheduler<'a> {
@@ -177,8 +177,8 @@ impl<'a> VmScheduler<'a> {
     #[must_use]
     pub fn new(state: &'a ClusterState, unresponsive: BTreeSet<NodeId>) -> Self {
         let mut allocated = BTreeMap::<NodeId, Allocation>::new();
-        let mut apart = BTreeMap::new();
-        let mut together = BTreeMap::new();
+        let mut anti_affinity = BTreeMap::new();
+        let mut affinity = BTreeMap::new();
         // A queued or active migration already reserves capacity on its target.
         let mut destination: BTreeMap<VmId, NodeId> =
             state.queued_operations().filter_map(|operation| operation.kind.vm_migration()).collect();
@@ -191,10 +191,10 @@ impl<'a> VmScheduler<'a> {
                 allocated.entry(node).or_default().add(&vm.spec);
             }
             // An affinity rule is stored with one VM, but binds both.
-            insert_symmetric(&mut apart, vm.id, &vm.placement.apart_from);
-            insert_symmetric(&mut together, vm.id, &vm.placement.together_with);
+            insert_symmetric(&mut anti_affinity, vm.id, &vm.placement.apart_from);
+            insert_symmetric(&mut affinity, vm.id, &vm.placement.together_with);
         }
-        Self { state, unresponsive, allocated, assigned: BTreeMap::new(), destination, apart, together }
+        Self { state, unresponsive, allocated, assigned: BTreeMap::new(), destination, anti_affinity, affinity }
     }
 
     /// The target of `vm`'s migration, if one is active or queued.
@@ -249,8 +249,8 @@ impl<'a> VmScheduler<'a> {
 
     fn check_apart(&self, guest: VmToPlace<'_>, node: &Node) -> Option<String> {
         let is_there_or_coming = |vm: VmId| self.location(vm) == Some(node.id) || self.destination(vm) == Some(node.id);
-        let other =
-            related_vms(&self.apart, guest.id, &guest.placement.apart_from).find(|vm| is_there_or_coming(*vm))?;
+        let other = related_vms(&self.anti_affinity, guest.id, &guest.placement.apart_from)
+            .find(|vm| is_there_or_coming(*vm))?;
         Some(format!("it must run apart from VM {}, which is on {}", self.vm_name(other), node.name))
     }
 
@@ -258,7 +258,7 @@ impl<'a> VmScheduler<'a> {
         // A partner on a drained or unresponsive node has to leave too. If it counted, neither could go first.
         let stays_elsewhere =
             |vm: &VmId| self.location(*vm).is_some_and(|location| location != node.id && !self.is_vacating(location));
-        let other = related_vms(&self.together, guest.id, &guest.placement.together_with).find(stays_elsewhere)?;
+        let other = related_vms(&self.affinity, guest.id, &guest.placement.together_with).find(stays_elsewhere)?;
         Some(format!("it must run together with VM {}, which is not on {}", self.vm_name(other), node.name))
     }
 
@@ -271,7 +271,7 @@ impl<'a> VmScheduler<'a> {
     fn check_memory(&self, guest: VmToPlace<'_>, node: &Node) -> Option<String> {
         // VMs that must share its node and have to migrate too need capacity there as well.
         let mut needed = needed_mib(guest.spec);
-        for id in related_vms(&self.together, guest.id, &guest.placement.together_with) {
+        for id in related_vms(&self.affinity, guest.id, &guest.placement.together_with) {
             // A node is vacating if it is being drained or is unresponsive.
             let has_to_migrate = self.location(id).is_some_and(|location| self.is_vacating(location));
             if has_to_migrate && let Some(vm) = self.state.vms.get(&id) {
@@ -305,7 +305,7 @@ impl<'a> VmScheduler<'a> {
 
     /// True if `node` is the secondary of `guest`, and would take it without a copy.
     fn swaps_roles(&self, guest: VmToPlace<'_>, node: NodeId) -> bool {
-        self.existing_vm(guest).is_some_and(|vm| self.state.swaps_roles(vm, node))
+        self.existing_vm(guest).is_some_and(|vm| self.state.migration_swaps_roles(vm, node))
     }
 
     /// The best node for `guest`: its secondary, then one where it stays protected, then the one with most of its
@@ -334,7 +334,7 @@ impl<'a> VmScheduler<'a> {
     fn nodes_with_data_of(&self, guest: VmToPlace<'_>) -> BTreeSet<NodeId> {
         let mut nodes = BTreeSet::new();
         for volume in guest.spec.disks.iter().filter_map(|disk| self.state.volumes.get(&disk.volume)) {
-            nodes.extend(volume.set.iter().filter_map(|replica| self.state.node_of_replica(volume, *replica)));
+            nodes.extend(volume.in_sync.iter().filter_map(|replica| self.state.node_of_replica(volume, *replica)));
         }
         if let Some(vm) = self.existing_vm(guest)
             && let Some(pair) = &vm.pair
@@ -382,7 +382,7 @@ impl<'a> VmScheduler<'a> {
         except: Option<NodeId>,
         nodes: impl Iterator<Item = &'a Node>,
     ) -> impl Iterator<Item = NodeRank> {
-        let firmware = move |node: &'a Node| node.facts.firmware(guest.spec.secure_boot);
+        let firmware = move |node: &'a Node| node.capabilities.firmware(guest.spec.secure_boot);
         // Keys in a TPM are sealed to the firmware that the guest last booted with, so such a guest prefers the same
         // build.
         let last_host = match guest.id {
@@ -400,7 +400,7 @@ impl<'a> VmScheduler<'a> {
             other_firmware: last_host.is_some_and(|last_host| firmware(last_host) != firmware(node)),
             // Its secondary has the guest's memory already, so the two nodes only swap roles.
             needs_copy: !self.swaps_roles(guest, node.id),
-            loses_protection: protected_vm.is_some_and(|vm| !self.state.stays_protected(vm, node.id)),
+            loses_protection: protected_vm.is_some_and(|vm| !self.state.can_migrate_protected(vm, node.id)),
             remote_volumes: self.volumes_elsewhere(guest.spec, node.id),
             rack_conflicts: self.rack_conflicts(guest, node),
             full_percent: self.allocated_percent(node).max(self.cpu_percent(node)),
@@ -456,7 +456,7 @@ impl<'a> VmScheduler<'a> {
         for vm in by_priority(affected.filter(|vm| must_survive(vm))) {
             match simulated.fail_over(vm, nodes) {
                 VmFate::Continues(to) => plan.moved.push(PlannedMigration { vm: vm.id, from: vm.location(), to }),
-                VmFate::StaysDown(reason) => plan.down.push((vm.id, reason)),
+                VmFate::StaysDown(reason) => plan.stays_down.push((vm.id, reason)),
             }
         }
         plan
@@ -467,7 +467,7 @@ impl<'a> VmScheduler<'a> {
         // A secondary with a complete copy takes over. Such a VM needs no lease, so it is never restarted elsewhere
         // automatically: its two hosts might still run it behind a partition (safety rule 6).
         if let Some(pair) = &vm.pair
-            && pair.protects
+            && pair.is_protecting
         {
             let secondary = pair.secondary.node;
             if failed.contains(&secondary) {
@@ -530,7 +530,7 @@ impl<'a> VmScheduler<'a> {
     /// The allocated share of a node's CPUs, in percent, for mostly idle guests. A host that does not report its CPUs
     /// counts as having enough.
     fn cpu_percent(&self, node: &Node) -> u64 {
-        let capacity = VCPUS_PER_CPU * u64::from(node.facts.processors);
+        let capacity = VCPUS_PER_CPU * u64::from(node.capabilities.processors);
         if capacity == 0 {
             return 0;
         }
@@ -547,7 +547,7 @@ impl<'a> VmScheduler<'a> {
             // A takeover has rewound this replica to the last epoch. The others still have the writes that were undone,
             // so nobody starts from them (safety rule 13).
             Some(rewound) => is_reachable(rewound),
-            None => volume.set.iter().copied().any(is_reachable),
+            None => volume.in_sync.iter().copied().any(is_reachable),
         };
         if is_usable { None } else { Some(&volume.name) }
     }
@@ -560,7 +560,7 @@ impl<'a> VmScheduler<'a> {
     /// The number of its volumes that have no in-sync replica on `node`.
     fn volumes_elsewhere(&self, spec: &VmSpec, node: NodeId) -> usize {
         let is_local =
-            |volume: &Volume| volume.set.iter().any(|id| self.state.node_of_replica(volume, *id) == Some(node));
+            |volume: &Volume| volume.in_sync.iter().any(|id| self.state.node_of_replica(volume, *id) == Some(node));
         let volumes = spec.disks.iter().filter_map(|disk| self.state.volumes.get(&disk.volume));
         volumes.filter(|volume| !is_local(volume)).count()
     }
@@ -587,7 +587,7 @@ fn check_labels(rules: &AffinityRules, node: &Node) -> Option<String> {
 
 fn check_has_qemu(node: &Node) -> Option<String> {
     // A node that has never started has reported nothing yet.
-    if !node.facts.qemu.is_empty() || node.incarnation == Incarnation::default() {
+    if !node.capabilities.qemu.is_empty() || node.incarnation == Incarnation::default() {
         return None;
     }
     Some(format!("{} has no QEMU", node.name))
@@ -637,7 +637,7 @@ pub fn by_priority<'a>(vms: impl IntoIterator<Item = &'a Vm>) -> Vec<&'a Vm> {
 /// The number of capabilities that such a VM needs and the host lacked when its daemon started. The host may have them
 /// by now and is asked before it gets the VM; until then it ranks below hosts that had them.
 fn missing_capabilities(spec: &VmSpec, node: &Node) -> usize {
-    let facts = &node.facts;
+    let facts = &node.capabilities;
     // The guest would send frames that the bridge cannot carry. A NIC with the default MTU advertises none.
     let mtu_is_too_small = |nic: &Nic| match (nic.advertised_mtu(), facts.mtu_of(&nic.bridge)) {
         (Some(advertised), Some(bridge_mtu)) => bridge_mtu < advertised,
@@ -669,7 +669,7 @@ pub fn needed_mib(spec: &VmSpec) -> u64 {
 /// Memory of a host for guests, in MiB. A host that does not report it counts as having enough.
 #[must_use]
 pub fn capacity_mib(node: &Node) -> u64 {
-    match node.facts.memory_mib {
+    match node.capabilities.memory_mib {
         // Small enough for percentages not to overflow.
         0 => u64::MAX / 200,
         all => all.saturating_sub(HOST_RESERVED_MIB),

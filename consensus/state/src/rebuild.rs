@@ -41,7 +41,7 @@ impl ClusterState {
     #[must_use]
     pub fn replica_count(&self, volume: &Volume) -> usize {
         // A storage migration lists both the old and the new replica until it ends.
-        let is_migrating = volume.moving.is_some();
+        let is_migrating = volume.migration.is_some();
         // So does a rebuild, unless the lost replica (`from`) is gone already.
         let is_replacing = self
             .rebuild_of(volume.id)
@@ -53,7 +53,7 @@ impl ClusterState {
     /// The number of replicas that a volume should have.
     #[must_use]
     pub fn wanted_replicas(&self, volume: &Volume) -> usize {
-        self.replica_count(volume) + usize::from(volume.missing_replicas)
+        self.replica_count(volume) + usize::from(volume.missing_replica_count)
     }
 
     /// The node that copies data between the replicas of a volume that nobody else is using: that of the authority or,
@@ -63,18 +63,18 @@ impl ClusterState {
         let node_if_usable = |id: &ReplicaId| {
             let node = self.node_of_replica(volume, *id)?;
             let is_healthy = volume.replicas.get(id).is_some_and(Replica::is_healthy);
-            if is_healthy && !self.availability.down.contains(&node) { Some(node) } else { None }
+            if is_healthy && !self.recorded_availability.down.contains(&node) { Some(node) } else { None }
         };
-        node_if_usable(&volume.authority).or_else(|| volume.set.iter().find_map(node_if_usable))
+        node_if_usable(&volume.authoritative_replica).or_else(|| volume.in_sync.iter().find_map(node_if_usable))
     }
 
     /// True if the volume's writer, if it has one, may be replaced for maintenance: it has exited, or was only doing
     /// maintenance on a host that is down.
     #[must_use]
-    pub fn is_unattended(&self, volume: &Volume) -> bool {
-        let abandoned = volume
-            .holder
-            .is_some_and(|hold| hold.purpose.is_preemptible() && self.availability.down.contains(&hold.owner.node));
-        abandoned || self.writer(volume).is_none_or(|writer| !self.is_current(writer))
+    pub fn has_replaceable_writer(&self, volume: &Volume) -> bool {
+        let abandoned = volume.hold.is_some_and(|hold| {
+            hold.purpose.is_preemptible() && self.recorded_availability.down.contains(&hold.owner.node)
+        });
+        abandoned || self.writer(volume).is_none_or(|writer| !self.is_current_incarnation(writer))
     }
 }

@@ -17,9 +17,10 @@ use crate::{
 /// The reason why nothing changed. Each message names the object, the reason and the remedy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    /// The log has no `Found` yet, or already has one.
+    /// The log has no `Bootstrap` yet, or already has one.
     #[error("this cluster is {0}")]
-    Founding(String),
+    #[serde(rename = "Founding")]
+    BootstrapState(String),
     /// No such node.
     #[error("there is no node {0}; see `pollux node list`")]
     NoSuchNode(String),
@@ -57,10 +58,12 @@ pub enum Refusal {
     },
     /// The join token is unknown, used, expired or for another name.
     #[error("the join token is refused: {0}; create a new one with `pollux cluster token --node NAME`")]
-    Token(JoinTokenRefusal),
+    #[serde(rename = "Token")]
+    JoinToken(JoinTokenRefusal),
     /// The VM is at another generation: it was changed in the meantime.
     #[error("VM {vm} has generation {current} ({phase}), not {expected}: it was changed in the meantime")]
-    Generation {
+    #[serde(rename = "Generation")]
+    StaleGeneration {
         vm: String,
         /// The value that the proposer knew.
         expected: Generation,
@@ -122,20 +125,23 @@ pub enum Refusal {
     },
     /// A limit of the cluster is reached.
     #[error("the cluster's limit of {limit} {what} is reached; remove some first")]
-    Full {
+    #[serde(rename = "Full")]
+    LimitReached {
         /// The kind of object.
         what: String,
         limit: u64,
     },
     /// The operation has ended.
     #[error("operation {0} has already ended; `pollux op show` has the result")]
-    Ended(OpId),
+    #[serde(rename = "Ended")]
+    OperationEnded(OpId),
     /// The node was removed and its identity revoked.
     #[error(
         "node {0} was removed from the cluster, and its identity is permanently revoked: remove its state directory \
          and let the host join as a new node, with a new token"
     )]
-    Removed(String),
+    #[serde(rename = "Removed")]
+    NodeRemoved(String),
     /// The node cannot be removed.
     #[error("node {node} cannot be removed: {why}")]
     NodeInUse {
@@ -165,7 +171,8 @@ pub enum Refusal {
         "volume {volume} has generation {current}, not {expected}: it was changed in the meantime; check it and \
          try again"
     )]
-    VolumeGeneration {
+    #[serde(rename = "VolumeGeneration")]
+    StaleVolumeGeneration {
         volume: String,
         /// The value that the proposer knew.
         expected: Generation,
@@ -177,7 +184,8 @@ pub enum Refusal {
         "the replicas of volume {volume} are at version {current}, not {expected}: they were changed in the meantime; \
          check them and try again"
     )]
-    VolumeVersion {
+    #[serde(rename = "VolumeVersion")]
+    StaleSetVersion {
         volume: String,
         /// The value that the proposer knew.
         expected: u64,
@@ -195,7 +203,8 @@ pub enum Refusal {
     },
     /// The volume's state does not allow it.
     #[error("volume {volume}: {why}")]
-    Volume {
+    #[serde(rename = "Volume")]
+    WrongVolumeState {
         volume: String,
         /// The reason, with the remedy.
         why: String,
@@ -205,7 +214,8 @@ pub enum Refusal {
         "pollux on node {node} is too old for this cluster (it supports level {level}, the cluster is at {cluster}): \
          install the version that the others run"
     )]
-    TooOld {
+    #[serde(rename = "TooOld")]
+    DaemonTooOld {
         node: String,
         /// The level that its daemon understands.
         level: u32,
@@ -217,7 +227,8 @@ pub enum Refusal {
         "not available until all nodes are upgraded: it needs level {needed}, and the cluster is at {cluster}; see \
          `pollux node list`"
     )]
-    NotYet {
+    #[serde(rename = "NotYet")]
+    LevelTooLow {
         /// The level that the entry needs.
         needed: u32,
         /// The cluster's level.
@@ -240,7 +251,8 @@ pub enum Refusal {
     NoSuchBackupTask(BackupTaskId),
     /// The state of a repository, a backup job or a task does not allow it.
     #[error("{0}")]
-    Backup(String),
+    #[serde(rename = "Backup")]
+    WrongBackupState(String),
 }
 
 /// The reason why a join token is refused.
@@ -282,28 +294,28 @@ impl Refusal {
         Self::Invalid { what: what.to_string(), why: sanitize(why.as_ref()) }
     }
 
-    pub(crate) fn backup(why: impl AsRef<str>) -> Self {
-        Self::Backup(sanitize(why.as_ref()))
+    pub(crate) fn wrong_backup_state(why: impl AsRef<str>) -> Self {
+        Self::WrongBackupState(sanitize(why.as_ref()))
     }
 
-    pub(crate) fn in_use(node: &str, why: impl AsRef<str>) -> Self {
+    pub(crate) fn node_in_use(node: &str, why: impl AsRef<str>) -> Self {
         Self::NodeInUse { node: node.to_string(), why: sanitize(why.as_ref()) }
     }
 
-    pub(crate) fn full(what: &str, limit: usize) -> Self {
-        Self::Full { what: what.to_string(), limit: limit as u64 }
+    pub(crate) fn limit_reached(what: &str, limit: usize) -> Self {
+        Self::LimitReached { what: what.to_string(), limit: limit as u64 }
     }
 
-    pub(crate) fn generation(vm: &Vm, expected: Generation) -> Self {
-        Self::Generation { vm: vm.spec.name.clone(), expected, current: vm.generation, phase: vm.phase.clone() }
+    pub(crate) fn stale_generation(vm: &Vm, expected: Generation) -> Self {
+        Self::StaleGeneration { vm: vm.spec.name.clone(), expected, current: vm.generation, phase: vm.phase.clone() }
     }
 
-    pub(crate) fn not_owner(vm: &Vm, by: NodeId, why: impl AsRef<str>) -> Self {
+    pub(crate) fn not_permitted(vm: &Vm, by: NodeId, why: impl AsRef<str>) -> Self {
         let why = sanitize(why.as_ref());
         Self::NotPermitted { vm: vm.spec.name.clone(), by, why, current: vm.generation, phase: vm.phase.clone() }
     }
 
-    pub(crate) fn stale(vm: &Vm, claimed: Owner, current: Incarnation) -> Self {
+    pub(crate) fn stale_incarnation(vm: &Vm, claimed: Owner, current: Incarnation) -> Self {
         let generation = vm.generation;
         let phase = vm.phase.clone();
         Self::StaleIncarnation { vm: vm.spec.name.clone(), claimed, current, generation, phase }
@@ -314,8 +326,8 @@ impl Refusal {
         Self::WrongPhase { vm: vm.spec.name.clone(), why, current: vm.generation, phase: vm.phase.clone() }
     }
 
-    pub(crate) fn volume(volume: &Volume, why: impl AsRef<str>) -> Self {
-        Self::Volume { volume: volume.name.clone(), why: sanitize(why.as_ref()) }
+    pub(crate) fn wrong_volume_state(volume: &Volume, why: impl AsRef<str>) -> Self {
+        Self::WrongVolumeState { volume: volume.name.clone(), why: sanitize(why.as_ref()) }
     }
 
     pub(crate) fn not_the_writer(volume: &Volume, by: NodeId, why: impl AsRef<str>) -> Self {

@@ -63,7 +63,7 @@ pub struct Rights {
     pub role: AccessRole,
     /// The sum of the limits of the groups with that role.
     pub scope: AccessScope,
-    /// As [`User::grants`](crate::access::User::grants).
+    /// As [`User::granting_groups`](crate::access::User::granting_groups).
     pub grants: Vec<usize>,
 }
 

@@ -10,8 +10,8 @@ use core::net::SocketAddr;
 use crate::{
     hot_add::HOT_ADD_MIB_MAX,
     limits::{
-        APPEND_MAX, BRIDGE_MAX, CDROM_DRIVES, CPU_MAX, DATA_DISKS_MAX, DISKS_MAX, DISKS_PER_PORT_GROUP, MACHINE_MAX,
-        MEMORY_MIB, NAME_MAX, NIC_MTU, NICS_MAX, PATH_MAX, SECTOR_BYTES, VCPUS, VOLUME_BYTES,
+        BRIDGE_MAX, CDROM_DRIVES, CPU_MAX, DATA_DISKS_MAX, DISKS_MAX, DISKS_PER_PORT_GROUP, KERNEL_CMDLINE_MAX,
+        MACHINE_MAX, MEMORY_MIB, NAME_MAX, NIC_MTU, NICS_MAX, PATH_MAX, SECTOR_BYTES, VCPUS, VOLUME_BYTES,
     },
     refusal::Refusal,
     text_sanitizing::clip,
@@ -33,8 +33,8 @@ impl VmSpec {
         self.check_maximums()?;
 
         self.check_boot()?;
-        if self.append.len() > APPEND_MAX || self.append.chars().any(char::is_control) {
-            return Err(invalid("append", format!("give one line of at most {APPEND_MAX} bytes")));
+        if self.append.len() > KERNEL_CMDLINE_MAX || self.append.chars().any(char::is_control) {
+            return Err(invalid("append", format!("give one line of at most {KERNEL_CMDLINE_MAX} bytes")));
         }
         check_qemu_word("machine", &self.machine, MACHINE_MAX, "-._")?;
         check_qemu_word("cpu", &self.cpu, CPU_MAX, "-._+,=")?;

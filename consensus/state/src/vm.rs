@@ -105,7 +105,7 @@ pub struct CasGuardedVmSettings {
 impl From<&Vm> for CasGuardedVmSettings {
     fn from(vm: &Vm) -> Self {
         // The first start assigns the UUID, which is not a user's change.
-        let spec = VmSpec { uuid: None, ..vm.next.as_deref().unwrap_or(&vm.spec).clone() };
+        let spec = VmSpec { uuid: None, ..vm.next_spec.as_deref().unwrap_or(&vm.spec).clone() };
         Self { spec, placement: vm.placement.clone(), protection: vm.protection }
     }
 }
@@ -246,8 +246,8 @@ pub struct LockstepPolicy {
     pub max_latency_ms: Option<u32>,
     /// The VM leaves lockstep and continues alone if it is throttled for more than this percentage of its time because
     /// it writes or sends more than the link carries. `None`: it stays in lockstep.
-    #[serde(default)]
-    pub max_held_back_percent: Option<u8>,
+    #[serde(rename = "max_held_back_percent", default)]
+    pub max_throttle_percent: Option<u8>,
     /// The preferred secondary. `None`: any node.
     #[serde(rename = "second_node", default)]
     pub preferred_secondary: Option<NodeId>,
@@ -291,8 +291,9 @@ pub struct LockstepPair {
     /// The incarnation that holds the copy, or is still making it.
     pub secondary: Owner,
     /// True once the secondary holds everything up to the owner's last output. Only then may it take over.
-    pub protects: bool,
-    /// The time at which `protects` last changed.
+    #[serde(rename = "protects")]
+    pub is_protecting: bool,
+    /// The time at which `is_protecting` last changed.
     pub since: UnixMs,
 }
 
@@ -302,7 +303,8 @@ pub struct PairReplacementNode {
     /// The migration, or the proposal that requested another secondary.
     pub op: OpId,
     /// The role that it assumes.
-    pub of: PairRole,
+    #[serde(rename = "of")]
+    pub role: PairRole,
     /// The incarnation that had this role at the start.
     pub from: Owner,
     /// The incarnation that assumes it. For the owner's role that may be the secondary: the two then swap roles.
@@ -323,7 +325,7 @@ impl PairReplacementNode {
     /// The owner and the secondary after this succession.
     #[must_use]
     pub fn resulting_pair(&self, owner: Owner, secondary: Owner) -> (Owner, Owner) {
-        match self.of {
+        match self.role {
             PairRole::Owner if self.to == secondary => (secondary, owner),
             PairRole::Owner => (self.to, secondary),
             PairRole::Secondary => (owner, self.to),
@@ -338,10 +340,12 @@ pub struct TakeoverAwaitingLease {
     /// The pair whose secondary took the VM over.
     pub op: OpId,
     /// The previous owner.
-    pub from: Owner,
+    #[serde(rename = "from")]
+    pub previous_owner: Owner,
     /// The guest certainly never ran at the secondary, and its disks were not written to there: the previous owner's
     /// node may continue with its copy.
-    pub in_vain: bool,
+    #[serde(rename = "in_vain")]
+    pub guest_never_ran: bool,
 }
 
 /// The ownership state of a VM. The crate's documentation has the state diagram.
@@ -356,7 +360,8 @@ pub enum VmOwnershipPhase {
     /// `owner` alone may run it. Its QEMU may still be starting.
     Running { owner: Owner },
     /// `from` runs it while `to` copies it.
-    Moving {
+    #[serde(rename = "moving")]
+    Migrating {
         op: OpId,
         /// The source.
         from: Owner,
@@ -365,7 +370,8 @@ pub enum VmOwnershipPhase {
     },
     /// `to` owns it: it has every byte but has not reported yet that the guest runs. `from` keeps its copy, paused and
     /// complete.
-    Arriving {
+    #[serde(rename = "arriving")]
+    SwitchedOver {
         op: OpId,
         /// The source.
         from: Owner,
@@ -381,8 +387,8 @@ impl VmOwnershipPhase {
         match self {
             Self::Stopped { .. } => None,
             Self::Running { owner } => Some(*owner),
-            Self::Moving { from, .. } => Some(*from),
-            Self::Arriving { to, .. } => Some(*to),
+            Self::Migrating { from, .. } => Some(*from),
+            Self::SwitchedOver { to, .. } => Some(*to),
         }
     }
 
@@ -390,7 +396,7 @@ impl VmOwnershipPhase {
     #[must_use]
     pub fn migration(&self) -> Option<(OpId, Owner, Owner)> {
         match self {
-            Self::Moving { op, from, to } | Self::Arriving { op, from, to } => Some((*op, *from, *to)),
+            Self::Migrating { op, from, to } | Self::SwitchedOver { op, from, to } => Some((*op, *from, *to)),
             Self::Stopped { .. } | Self::Running { .. } => None,
         }
     }
@@ -401,7 +407,8 @@ impl VmOwnershipPhase {
 #[serde(rename_all = "snake_case")]
 pub enum VmStopCause {
     /// Created and never started.
-    New,
+    #[serde(rename = "new")]
+    NeverStarted,
     /// The guest powered itself off.
     GuestPowerOff,
     /// A user asked for it.
@@ -423,8 +430,8 @@ impl fmt::Display for VmOwnershipPhase {
         match self {
             Self::Stopped { cause } => write!(f, "stopped: {cause}"),
             Self::Running { owner } => write!(f, "running on {owner}"),
-            Self::Moving { from, to, .. } => write!(f, "migrating from {from} to {to}"),
-            Self::Arriving { from, to, .. } => write!(f, "arriving on {to} from {from}"),
+            Self::Migrating { from, to, .. } => write!(f, "migrating from {from} to {to}"),
+            Self::SwitchedOver { from, to, .. } => write!(f, "arriving on {to} from {from}"),
         }
     }
 }
@@ -432,7 +439,7 @@ impl fmt::Display for VmOwnershipPhase {
 impl fmt::Display for VmStopCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::New => f.write_str("it never ran"),
+            Self::NeverStarted => f.write_str("it never ran"),
             Self::GuestPowerOff => f.write_str("the guest powered itself off"),
             Self::Operator => f.write_str("a user asked for it"),
             Self::DaemonEnded => f.write_str("its node's daemon exited"),
@@ -465,9 +472,11 @@ pub struct Vm {
     /// it to 0. A claim alone proves nothing and leaves it.
     pub failed_starts: u32,
     /// The time at which `phase` last changed.
-    pub since: UnixMs,
+    #[serde(rename = "since")]
+    pub phase_changed_at: UnixMs,
     /// The time of its creation.
-    pub created: UnixMs,
+    #[serde(rename = "created")]
+    pub created_at: UnixMs,
     /// The requested protection mode.
     #[serde(default)]
     pub protection: Protection,
@@ -478,34 +487,34 @@ pub struct Vm {
     #[serde(default)]
     pub unwanted_pair: Option<OpId>,
     /// The last time at which a user requested protection: a new request makes the leader retry immediately.
-    #[serde(default)]
-    pub protection_asked: UnixMs,
+    #[serde(rename = "protection_asked", default)]
+    pub protection_requested_at: UnixMs,
     /// Its pair, if it has one. Only in [`VmOwnershipPhase::Running`].
     #[serde(default)]
     pub pair: Option<LockstepPair>,
     /// Its owner has committed to stopping the guest without a lease, and so has every later owner: once the lease has
     /// expired, the VM may be started elsewhere (safety rule 6).
-    #[serde(default)]
-    pub leased: bool,
+    #[serde(rename = "leased", default)]
+    pub committed_to_lease: bool,
     /// Its affinity rules.
     #[serde(default)]
     pub placement: AffinityRules,
     /// The specification for after this run. Only while it has an owner.
-    #[serde(default)]
-    pub next: Option<Box<VmSpec>>,
+    #[serde(rename = "next", default)]
+    pub next_spec: Option<Box<VmSpec>>,
     /// A user wants it to reboot: this run ends and the next begins. Only while it has an owner.
-    #[serde(default)]
-    pub reboot: Option<PendingReboot>,
+    #[serde(rename = "reboot", default)]
+    pub pending_reboot: Option<PendingReboot>,
     /// The takeover in progress. Only while it runs; no pair or migration starts meanwhile.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub taken: Option<TakeoverAwaitingLease>,
+    #[serde(rename = "taken", default, skip_serializing_if = "Option::is_none")]
+    pub takeover: Option<TakeoverAwaitingLease>,
     /// The node that is to become its owner or its secondary. Only while a secondary protects it; a new owner stays
     /// here until it has said that the guest runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub successor: Option<PairReplacementNode>,
     /// The time for which it lacked its protection.
-    #[serde(default, skip_serializing_if = "UnprotectedTime::is_none")]
-    pub exposure: UnprotectedTime,
+    #[serde(rename = "exposure", default, skip_serializing_if = "UnprotectedTime::is_none")]
+    pub unprotected_time: UnprotectedTime,
     /// Assigned when it starts with [`VmSpec::vmgenid`]. Unrelated to `generation`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub generation_id: Option<VmGenerationId>,
@@ -531,7 +540,7 @@ impl Vm {
     /// True if the migration `op` has switched over: the target owns the VM and has not reported yet that it runs.
     #[must_use]
     pub fn has_switched_over(&self, op: OpId) -> bool {
-        matches!(self.display_phase(), VmOwnershipPhase::Arriving { op: arriving, .. } if arriving == op)
+        matches!(self.display_phase(), VmOwnershipPhase::SwitchedOver { op: arriving, .. } if arriving == op)
     }
 
     /// The phase shown to users. Internally, a VM that migrates in lockstep keeps [`VmOwnershipPhase::Running`], with
@@ -541,13 +550,13 @@ impl Vm {
         match self.successor {
             // The owner's successor is the migration's target. Once it owns the VM, it stays listed until the guest
             // runs.
-            Some(PairReplacementNode { op, of: PairRole::Owner, from, to }) if self.phase.owner() == Some(to) => {
-                VmOwnershipPhase::Arriving { op, from, to }
+            Some(PairReplacementNode { op, role: PairRole::Owner, from, to }) if self.phase.owner() == Some(to) => {
+                VmOwnershipPhase::SwitchedOver { op, from, to }
             }
-            Some(PairReplacementNode { op, of: PairRole::Owner, from, to }) => {
-                VmOwnershipPhase::Moving { op, from, to }
+            Some(PairReplacementNode { op, role: PairRole::Owner, from, to }) => {
+                VmOwnershipPhase::Migrating { op, from, to }
             }
-            Some(PairReplacementNode { of: PairRole::Secondary, .. }) | None => self.phase.clone(),
+            Some(PairReplacementNode { role: PairRole::Secondary, .. }) | None => self.phase.clone(),
         }
     }
 
@@ -567,20 +576,20 @@ impl Vm {
     /// The owner, and the secondary that may take over. The generation rises by one exactly when this changes.
     #[must_use]
     pub fn owner_and_secondary(&self) -> (Option<Owner>, Option<Owner>) {
-        let secondary = self.pair.as_ref().filter(|pair| pair.protects).map(|pair| pair.secondary);
+        let secondary = self.pair.as_ref().filter(|pair| pair.is_protecting).map(|pair| pair.secondary);
         (self.phase.owner(), secondary)
     }
 
     /// Sets the VM's phase, which ends its pair. The caller also raises the generations of its volumes.
-    pub(crate) fn enter(&mut self, phase: VmOwnershipPhase, at: UnixMs) -> Generation {
-        self.since = at;
+    pub(crate) fn enter_phase(&mut self, phase: VmOwnershipPhase, at: UnixMs) -> Generation {
+        self.phase_changed_at = at;
         self.transition(phase, None)
     }
 
     /// True if a secondary holds a complete copy and may take over.
     #[must_use]
     pub fn has_synced_secondary(&self) -> bool {
-        self.pair.as_ref().is_some_and(|pair| pair.protects)
+        self.pair.as_ref().is_some_and(|pair| pair.is_protecting)
     }
 
     /// True if the VM should survive the loss of its host, runs, and would not: no secondary holds a complete copy, or
@@ -592,7 +601,7 @@ impl Vm {
             // No protection was asked for, so none is lacking.
             Protection::None => true,
             Protection::Lockstep => self.has_synced_secondary(),
-            Protection::Restart => self.leased,
+            Protection::Restart => self.committed_to_lease,
         };
         runs && !survives
     }
@@ -600,7 +609,7 @@ impl Vm {
     /// The state that its owner has to bring about now.
     #[must_use]
     pub fn effective_desired(&self) -> DesiredVmState {
-        self.reboot.map_or(self.desired, |PendingReboot { force }| DesiredVmState::Stopped { force })
+        self.pending_reboot.map_or(self.desired, |PendingReboot { force }| DesiredVmState::Stopped { force })
     }
 
     /// The slots for more memory in its current run.
@@ -611,9 +620,9 @@ impl Vm {
 
     /// Ends this run: changes that waited for that take effect.
     pub(crate) fn end_run(&mut self) {
-        self.reboot = None;
+        self.pending_reboot = None;
         self.boot_memory_mib = None;
-        if let Some(next) = self.next.take() {
+        if let Some(next) = self.next_spec.take() {
             self.spec = *next;
         }
     }
@@ -628,7 +637,7 @@ impl Vm {
     /// How long its owner's host may be unresponsive before it is started elsewhere, in milliseconds.
     #[must_use]
     pub fn lost_after_ms(&self) -> u64 {
-        if self.taken.is_some() { TAKEOVER_MS_MAX } else { DOWN_AFTER_MS }
+        if self.takeover.is_some() { TAKEOVER_MS_MAX } else { DOWN_AFTER_MS }
     }
 
     /// True if it is started again after its node's daemon exited while it ran.
@@ -649,7 +658,7 @@ impl Vm {
         let generation = self.transition(VmOwnershipPhase::Running { owner }, Some(pair));
         self.successor = successor;
         self.home = owner.node;
-        self.since = at;
+        self.phase_changed_at = at;
         // Like any completed migration, this resets the backoff after failed starts.
         self.failed_starts = 0;
         generation
@@ -672,8 +681,9 @@ impl Vm {
             self.successor = None;
         }
         if owner_changed {
-            // `taken` makes a previous owner keep its paused copy. The new owner has a guest of its own, or boots one.
-            self.taken = None;
+            // `takeover` makes a previous owner keep its paused copy. The new owner has a guest of its own, or boots
+            // one.
+            self.takeover = None;
         }
         if owner.is_none() {
             // The VM has stopped, so the settings that waited for that take effect.

@@ -8,7 +8,7 @@
 //! Migrating a replica to another pool (an operation, [`StorageMigration`]):
 //!
 //! ```text
-//!   BeginVolumeMove        JoinSet            Compared{equal}          EndVolumeMove
+//!   BeginStorageMigration        JoinSet            Compared{equal}          EndStorageMigration
 //!  ----------------> copying ----> comparing ----------------> kept ------------------> the old replica is gone
 //!                     ^   |           |  |                      | |
 //!                     |   |  LeaveSet |  | Compared{different}  | | LeaveSet (of the new one)
@@ -58,26 +58,34 @@ pub struct Volume {
     /// Size of the guest's disk in bytes: see [`crate::limits::VOLUME_BYTES`]. It only grows. Replicas have
     /// [`Volume::stored_bytes`].
     pub size: u64,
-    /// The writer's fencing token: rises by one whenever `user`, `holder` or the owner of its VM changes.
+    /// The writer's fencing token: rises by one whenever `attached_vm`, `hold` or the owner of its VM changes.
     pub generation: Generation,
     /// The VM that uses it.
-    pub user: Option<VmId>,
+    #[serde(rename = "user")]
+    pub attached_vm: Option<VmId>,
     /// The node that works on it while no VM runs with it.
-    pub holder: Option<OfflineVolumeHold>,
+    #[serde(rename = "holder")]
+    pub hold: Option<OfflineVolumeHold>,
     /// Its replicas by id, those outside the in-sync set included.
     pub replicas: BTreeMap<ReplicaId, Replica>,
     /// The in-sync set: the replicas that hold every acknowledged write. Never empty.
-    pub set: BTreeSet<ReplicaId>,
+    #[serde(rename = "set")]
+    pub in_sync: BTreeSet<ReplicaId>,
     /// The version of the set and the replicas: rises with each entry about them.
-    pub version: u64,
+    #[serde(rename = "version")]
+    pub set_version: u64,
     /// The in-sync replica whose content wins after all of them were down at once.
-    pub authority: ReplicaId,
+    #[serde(rename = "authority")]
+    pub authoritative_replica: ReplicaId,
     /// The time of its creation.
-    pub created: UnixMs,
+    #[serde(rename = "created")]
+    pub created_at: UnixMs,
     /// The storage migration in progress, if any.
-    pub moving: Option<StorageMigration>,
+    #[serde(rename = "moving")]
+    pub migration: Option<StorageMigration>,
     /// An import into it was begun and never finished: its content is incomplete.
-    pub incomplete: bool,
+    #[serde(rename = "incomplete")]
+    pub import_incomplete: bool,
     /// Present if it is a read-only snapshot of another volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<VolumeSnapshot>,
@@ -88,8 +96,8 @@ pub struct Volume {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rewind: Option<ReplicaRewindDecision>,
     /// Replicas that it should have in addition to these, such as those of removed nodes.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub missing_replicas: u8,
+    #[serde(rename = "missing_replicas", default, skip_serializing_if = "is_zero")]
+    pub missing_replica_count: u8,
     /// Replicas that a comparison found not to be all equal. Only an operator can know which is right.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub mismatched: BTreeSet<ReplicaId>,
@@ -103,8 +111,8 @@ pub struct Volume {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
     /// The position in the log at which a user last moved or removed one of its replicas.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub placed_by_user: Option<u64>,
+    #[serde(rename = "placed_by_user", default, skip_serializing_if = "Option::is_none")]
+    pub user_placement_index: Option<u64>,
     /// The VM that it was named after, until one of the two was renamed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub named_after: Option<VmId>,
@@ -121,22 +129,26 @@ pub struct ReplicaRewindDecision {
     /// The generation of its undo journal. Other journals are discarded.
     pub generation: Generation,
     /// Members of the in-sync set that still have the later writes. Nobody starts from them.
-    pub ahead: BTreeSet<ReplicaId>,
+    #[serde(rename = "ahead")]
+    pub members_ahead: BTreeSet<ReplicaId>,
 }
 
 /// A point-in-time copy of a volume, stored as a separate volume. In each pool the two share unchanged data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeSnapshot {
     /// The volume.
-    pub of: VolumeId,
+    #[serde(rename = "of")]
+    pub source_volume: VolumeId,
     /// Its name, unique among the snapshots of that volume.
     pub label: String,
     /// False until every replica in its set is known to have been created while writes were paused.
-    pub whole: bool,
+    #[serde(rename = "whole")]
+    pub is_finished: bool,
     /// The volume's generation at that time. A writer at a later one did not pause for the snapshot.
     pub generation: Generation,
     /// The time, by its creator's clock. Snapshots of one VM's volumes that belong together share it.
-    pub moment: UnixMs,
+    #[serde(rename = "moment")]
+    pub taken_at: UnixMs,
 }
 
 /// One copy of a volume.
@@ -148,13 +160,14 @@ pub struct Replica {
     #[serde(rename = "made")]
     pub is_created: bool,
     /// The reason why it cannot be used, from its node's last report.
-    pub failed: Option<String>,
+    #[serde(rename = "failed")]
+    pub failure: Option<String>,
     /// The replica in the same pool that it begins as a copy of; `None`: it begins empty.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub copies: Option<ReplicaId>,
+    #[serde(rename = "copies", default, skip_serializing_if = "Option::is_none")]
+    pub cloned_from: Option<ReplicaId>,
     /// It was added empty and has never been in sync: it holds part of the volume at best.
-    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
-    pub filling: bool,
+    #[serde(rename = "filling", default, skip_serializing_if = "core::ops::Not::not")]
+    pub is_filling: bool,
     /// The time at which it left the in-sync set, or failed if it is still a member; `None` also if that is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub degraded_since: Option<UnixMs>,
@@ -221,7 +234,8 @@ pub struct StorageMigration {
     /// The new replica. The operation created it, and removes it on failure.
     pub to: ReplicaId,
     /// Present once the digests matched; `to` has been in the set ever since.
-    pub kept: Option<VolumeMoveRetention>,
+    #[serde(rename = "kept")]
+    pub verified: Option<VolumeMoveRetention>,
 }
 
 /// Both replicas of a storage migration are complete; the old one remains only for the retention time.
@@ -251,13 +265,13 @@ impl Replica {
     /// An empty replica that its node has not created yet.
     #[must_use]
     pub fn pending(pool: PoolId) -> Self {
-        Self { pool, is_created: false, failed: None, copies: None, filling: false, degraded_since: None }
+        Self { pool, is_created: false, failure: None, cloned_from: None, is_filling: false, degraded_since: None }
     }
 
     /// True if its node has created it and reported no failure.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
-        self.is_created && self.failed.is_none()
+        self.is_created && self.failure.is_none()
     }
 }
 
@@ -277,7 +291,7 @@ impl Volume {
     /// The only replica from which the volume may start, while others in the set have writes that were undone there.
     #[must_use]
     pub fn rewound_replica(&self) -> Option<ReplicaId> {
-        self.rewind.as_ref().filter(|rewind| !rewind.ahead.is_empty()).map(|rewind| rewind.replica)
+        self.rewind.as_ref().filter(|rewind| !rewind.members_ahead.is_empty()).map(|rewind| rewind.replica)
     }
 
     /// True if its replicas are known to differ.
@@ -303,24 +317,24 @@ impl Volume {
     /// The progress of its storage migration, if any.
     #[must_use]
     pub fn migration_stage(&self) -> Option<StorageMigrationStage> {
-        let moving = self.moving.as_ref()?;
+        let moving = self.migration.as_ref()?;
         // `kept` is set once the new replica (`to`) was compared and found equal. That needs it in the in-sync set
         // first.
-        Some(match moving.kept {
+        Some(match moving.verified {
             Some(kept) => StorageMigrationStage::VerifiedCopy { since: kept.since },
-            None if self.set.contains(&moving.to) => StorageMigrationStage::Comparing,
+            None if self.in_sync.contains(&moving.to) => StorageMigrationStage::Comparing,
             None => StorageMigrationStage::Copying,
         })
     }
 
     /// Replicas of the set that are not created yet. Nobody writes to the volume before they are.
     pub fn pending_replicas(&self) -> impl Iterator<Item = (ReplicaId, &Replica)> {
-        let of_set = self.replicas.iter().filter(|(id, _)| self.set.contains(id));
+        let of_set = self.replicas.iter().filter(|(id, _)| self.in_sync.contains(id));
         of_set.filter(|(_, replica)| !replica.is_created).map(|(id, replica)| (*id, replica))
     }
 
     /// True if this replica is in one of these pools.
-    pub(crate) fn is_in(&self, replica: ReplicaId, pools: &BTreeSet<PoolId>) -> bool {
+    pub(crate) fn is_replica_in(&self, replica: ReplicaId, pools: &BTreeSet<PoolId>) -> bool {
         self.replicas.get(&replica).is_some_and(|replica| pools.contains(&replica.pool))
     }
 
@@ -330,63 +344,64 @@ impl Volume {
     pub fn can_spare(&self, gone: impl Fn(ReplicaId) -> bool) -> bool {
         // A replica that has failed or was never created may still be in the in-sync set, so counting is not enough.
         let is_healthy = |id: &ReplicaId| self.replicas.get(id).is_some_and(Replica::is_healthy);
-        let (lost, left): (BTreeSet<ReplicaId>, BTreeSet<ReplicaId>) = self.set.iter().partition(|id| gone(**id));
+        let (lost, left): (BTreeSet<ReplicaId>, BTreeSet<ReplicaId>) = self.in_sync.iter().partition(|id| gone(**id));
         let loses_last_healthy = lost.iter().any(is_healthy) && !left.iter().any(is_healthy);
         !left.is_empty() && !loses_last_healthy
     }
 
     /// The only place that changes the set. It raises the version, so proposals that name an earlier one are refused.
-    pub(crate) fn change_set(&mut self, change: impl FnOnce(&mut BTreeSet<ReplicaId>)) -> u64 {
-        change(&mut self.set);
+    pub(crate) fn change_in_sync_set(&mut self, change: impl FnOnce(&mut BTreeSet<ReplicaId>)) -> u64 {
+        change(&mut self.in_sync);
         self.forget_removed_replicas();
-        self.version = self.version.saturating_add(1);
+        self.set_version = self.set_version.saturating_add(1);
 
         // The authority is always a member of the set (safety rule 15).
-        if !self.set.contains(&self.authority)
-            && let Some(first) = self.set.first()
+        if !self.in_sync.contains(&self.authoritative_replica)
+            && let Some(first) = self.in_sync.first()
         {
-            self.authority = *first;
+            self.authoritative_replica = *first;
         }
 
         // After a takeover, `rewind` names the replica that was rolled back to the last epoch, and the members that
-        // still have later writes (`ahead`). It concerns only members of the set, and ends when its own replica leaves.
-        self.rewind.take_if(|rewind| !self.set.contains(&rewind.replica));
+        // still have later writes (`members_ahead`). It concerns only members of the set, and ends when its own replica
+        // leaves.
+        self.rewind.take_if(|rewind| !self.in_sync.contains(&rewind.replica));
         if let Some(rewind) = &mut self.rewind {
-            rewind.ahead.retain(|replica| self.set.contains(replica));
+            rewind.members_ahead.retain(|replica| self.in_sync.contains(replica));
         }
 
         // A storage migration's new replica may miss writes once it has left the set. Clearing `kept` has it compared
         // again.
-        if let Some(moving) = &mut self.moving
-            && !self.set.contains(&moving.to)
+        if let Some(moving) = &mut self.migration
+            && !self.in_sync.contains(&moving.to)
         {
-            moving.kept = None;
+            moving.verified = None;
         }
-        self.version
+        self.set_version
     }
 
     /// Removes the replicas that are `gone`, in the set or not. Their nodes then delete the data.
     pub(crate) fn remove_replicas(&mut self, gone: impl Fn(ReplicaId) -> bool) -> u64 {
         self.replicas.retain(|id, _| !gone(*id));
-        self.change_set(|set| set.retain(|id| !gone(*id)))
+        self.change_in_sync_set(|set| set.retain(|id| !gone(*id)))
     }
 
     /// Fences the current writer, which ends any hold. The only code that raises the generation.
     pub(crate) fn bump_generation(&mut self) -> Generation {
         self.generation = self.generation.next();
-        self.holder = None;
+        self.hold = None;
         self.generation
     }
 }
 
 impl ClusterState {
     /// The incarnation that may write to `volume` and report about its set: the owner of the VM that uses it, or else
-    /// the holder. It may have ended ([`ClusterState::is_current`]).
+    /// the holder. It may have ended ([`ClusterState::is_current_incarnation`]).
     #[must_use]
     pub fn writer(&self, volume: &Volume) -> Option<Owner> {
-        let vm = volume.user.and_then(|vm| self.vms.get(&vm));
+        let vm = volume.attached_vm.and_then(|vm| self.vms.get(&vm));
         let vm_owner = vm.and_then(|vm| vm.phase.owner());
-        vm_owner.or(volume.holder.map(|hold| hold.owner))
+        vm_owner.or(volume.hold.map(|hold| hold.owner))
     }
 
     /// The replica or cached copy from which an image's `volume` can be cloned in `pool`.
@@ -395,21 +410,22 @@ impl ClusterState {
         for (id, replica) in &volume.replicas {
             // A clone is made within one pool. A replica that a comparison found to differ from another may be the
             // corrupt one.
-            let is_intact = replica.is_healthy() && volume.set.contains(id) && !volume.mismatched.contains(id);
+            let is_intact = replica.is_healthy() && volume.in_sync.contains(id) && !volume.mismatched.contains(id);
             if replica.pool == pool && is_intact {
                 return Some(*id);
             }
         }
-        let (id, _) = self.images.cached.iter().find(|(_, copy)| copy.of == volume.id && copy.pool == pool)?;
+        let (id, _) =
+            self.images.cached.iter().find(|(_, copy)| copy.image_volume == volume.id && copy.pool == pool)?;
         Some(*id)
     }
 
     /// The tags of a volume: those of its VM, or else its own. A snapshot has those of its volume.
     #[must_use]
     pub fn tags_of<'a>(&'a self, volume: &'a Volume) -> &'a BTreeSet<String> {
-        let original = volume.snapshot.as_ref().and_then(|snapshot| self.volumes.get(&snapshot.of));
+        let original = volume.snapshot.as_ref().and_then(|snapshot| self.volumes.get(&snapshot.source_volume));
         let volume = original.unwrap_or(volume);
-        match volume.user.and_then(|vm| self.vms.get(&vm)) {
+        match volume.attached_vm.and_then(|vm| self.vms.get(&vm)) {
             Some(vm) => &vm.spec.annotations().tags,
             None => &volume.annotations().tags,
         }
@@ -423,7 +439,7 @@ impl ClusterState {
         let (_, replica) = volume.pending_replicas().next()?;
         let name = &volume.name;
         let location = self.pool_location(replica.pool);
-        Some(match &replica.failed {
+        Some(match &replica.failure {
             Some(reason) => alloc::format!(
                 "the replica of its volume {name} in {location} could not be created: {reason}; fix that and it will \
                  be retried, or remove that replica: `pollux volume show {name}`"

@@ -25,7 +25,8 @@ pub struct VolumeRestore {
     /// The parts that are yet to be restored. Nobody else writes to them.
     pub missing: MissingUnits,
     /// The restore test that it belongs to. Such a volume fetches only what its guest uses.
-    pub test: Option<BackupTaskId>,
+    #[serde(rename = "test")]
+    pub restore_test: Option<BackupTaskId>,
     /// The reason why the restore makes no progress.
     pub failure: Option<String>,
 }
@@ -60,7 +61,7 @@ impl MissingUnits {
     }
 
     /// True if it has the shape that [`Self::covering`] gives it, and no unit beyond the volume's end.
-    pub(crate) fn fits(&self, size: u64) -> bool {
+    pub(crate) fn is_valid_for_size(&self, size: u64) -> bool {
         let all = Self::covering(size, core::iter::once(0..size));
         self.words.len() == all.words.len() && self.is_subset(&all)
     }
@@ -121,6 +122,10 @@ mod tests {
         missing.remove(u32::MAX);
         assert_eq!(missing.ranges().collect::<Vec<_>>(), [unit..2 * unit, 70 * unit..71 * unit]);
         assert_eq!(missing.bytes(), 2 * unit);
-        assert!(missing.fits(size) && !missing.fits(size - 512) && !missing.fits(2 * size));
+        assert!(
+            missing.is_valid_for_size(size)
+                && !missing.is_valid_for_size(size - 512)
+                && !missing.is_valid_for_size(2 * size)
+        );
     }
 }

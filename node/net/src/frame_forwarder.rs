@@ -154,7 +154,7 @@ impl FrameForwarder {
     /// Ends the epoch of a paused guest, including all it has sent. Returns 0 if not holding.
     pub(crate) fn seal(&mut self) -> Result<u64, NicPortExitReason> {
         self.drain()?;
-        Ok(self.hold.as_mut().map_or(0, OutputHoldBuffer::seal))
+        Ok(self.hold.as_mut().map_or(0, OutputHoldBuffer::end_epoch))
     }
 
     /// Releases the frames of all epochs up to `epoch` through the gate. Returns how long the oldest was held.

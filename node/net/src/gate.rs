@@ -11,7 +11,8 @@
 //!      '--- open(g), g < highest: refused
 //! ```
 //! The gate never forgets the highest generation that it has seen, and only *committed* generations raise that (`open`,
-//! `fence`). A frame's stamp does not: it is only a claim, which may be refused but must not lock out the owner.
+//! `record_committed_generation`). A frame's stamp does not: it is only a claim, which may be refused but must not lock
+//! out the owner.
 
 use pollux_wire::id::Generation;
 
@@ -104,7 +105,7 @@ impl NicGenerationGate {
     }
 
     /// Remembers that `generation` was committed, here or elsewhere. A gate open at a lower one closes.
-    pub fn fence(&mut self, generation: Generation) {
+    pub fn record_committed_generation(&mut self, generation: Generation) {
         self.highest = self.highest.max(generation);
         if self.open_at.is_some_and(|open_at| open_at < generation) {
             self.close();

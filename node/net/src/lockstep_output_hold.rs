@@ -58,7 +58,7 @@ impl OutputHoldBuffer {
     }
 
     /// Ends the current epoch, and returns its number.
-    pub fn seal(&mut self) -> u64 {
+    pub fn end_epoch(&mut self) -> u64 {
         let sealed = self.epoch;
         self.epoch += 1;
         sealed
@@ -86,7 +86,7 @@ mod tests {
         let mut hold = OutputHoldBuffer::new();
         assert!(hold.push(b"one"));
         assert!(hold.push(b"two"));
-        assert_eq!(hold.seal(), 1);
+        assert_eq!(hold.end_epoch(), 1);
         assert!(hold.push(b"three"));
         assert_eq!((hold.pop_up_to(0), hold.bytes()), (None, 11));
 

@@ -280,8 +280,8 @@ impl NicPortHandle {
 
     /// Records that `generation` was committed, for any owner: the gate closes if open at a lower one, and never opens
     /// at one again. A barrier like [`NicPortHandle::close_gate`].
-    pub async fn fence(&self, generation: Generation) {
-        drop(self.request(move |forwarder| forwarder.gate.fence(generation)).await);
+    pub async fn record_committed_generation(&self, generation: Generation) {
+        drop(self.request(move |forwarder| forwarder.gate.record_committed_generation(generation)).await);
         // A gate that is still open is the owner's; its next `renew` then fails, and ownership is confirmed again.
         self.lock_fence();
     }
@@ -339,7 +339,7 @@ impl NicPortHandle {
     ///
     /// # Errors
     /// A higher generation was seen, or the port has stopped.
-    pub async fn advance(&self, generation: Generation) -> Result<(), PortGateOpenError> {
+    pub async fn advance_generation(&self, generation: Generation) -> Result<(), PortGateOpenError> {
         let advanced =
             self.request(move |forwarder| forwarder.advance(generation)).await.map_err(PortGateOpenError::Ended)?;
         Ok(advanced?)
@@ -349,7 +349,7 @@ impl NicPortHandle {
     ///
     /// # Errors
     /// The port has stopped.
-    pub async fn hold(&self, number: u64, epoch: u64) -> Result<(), NicPortExitReason> {
+    pub async fn hold_output(&self, number: u64, epoch: u64) -> Result<(), NicPortExitReason> {
         self.request(move |forwarder| forwarder.hold(number, epoch)).await
     }
 
@@ -357,13 +357,13 @@ impl NicPortHandle {
     ///
     /// # Errors
     /// The port has ended.
-    pub async fn seal(&self) -> Result<u64, NicPortExitReason> {
+    pub async fn end_epoch(&self) -> Result<u64, NicPortExitReason> {
         self.try_request(FrameForwarder::seal).await
     }
 
     /// Releases the frames of all epochs up to `epoch`, and returns how long the oldest was held. A stopped port holds
     /// nothing.
-    pub async fn release(&self, epoch: u64) -> Option<Duration> {
+    pub async fn release_output(&self, epoch: u64) -> Option<Duration> {
         self.request(move |forwarder| forwarder.release(epoch)).await.ok().flatten()
     }
 

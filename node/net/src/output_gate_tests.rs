@@ -56,9 +56,9 @@ fn a_refused_open_leaves_an_open_gate_as_it_was() {
 fn a_fence_closes_the_gate_of_an_older_owner_and_leaves_the_owner_itself_alone() {
     let mut gate = open_at(G2);
 
-    gate.fence(G2);
+    gate.record_committed_generation(G2);
     assert_eq!(gate.check(G2), Pass);
-    gate.fence(G3);
+    gate.record_committed_generation(G3);
     assert_eq!(gate.check(G2), Refuse(FrameGateRefusal::Closed));
     assert!(gate.open(G2).is_err());
     gate.open(G3).unwrap();
@@ -120,7 +120,7 @@ proptest! {
                     owner = None;
                 }
                 GateTestStep::Fence(generation) => {
-                    gate.fence(Generation(generation));
+                    gate.record_committed_generation(Generation(generation));
                     committed_max = committed_max.max(generation);
                     owner = owner.filter(|held| *held >= generation);
                 }
@@ -141,7 +141,7 @@ proptest! {
 /// leaves.
 fn passes_after_stale_response(open: fn(&mut NicGenerationGate, Generation)) -> bool {
     let mut gate = open_at(G1);
-    gate.fence(G2);
+    gate.record_committed_generation(G2);
     open(&mut gate, G1);
     gate.check(G1) == Pass
 }

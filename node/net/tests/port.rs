@@ -39,7 +39,7 @@ fn a_gate_never_reopens_below_what_it_has_seen() {
     in_namespace(|| async {
         let guest = NicPortWithFakeQemu::start_open().await;
 
-        guest.port.fence(G2).await;
+        guest.port.record_committed_generation(G2).await;
 
         assert!(matches!(guest.port.open_gate(G1).await, Err(PortGateOpenError::Refused(_))));
         guest.port.open_gate(G2).await.unwrap();
@@ -51,19 +51,19 @@ fn lockstep_frames_wait_for_their_epoch() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
         let guest = NicPortWithFakeQemu::start_open().await;
-        guest.port.hold(2, 1).await.unwrap();
+        guest.port.hold_output(2, 1).await.unwrap();
         let mut held = guest.port.held();
 
         guest.send(1);
         held.wait_for(|bytes| *bytes > 0).await.unwrap();
         guest.send(2);
-        assert_eq!(guest.port.seal().await.unwrap(), 1, "what lies in the wire belongs to it");
+        assert_eq!(guest.port.end_epoch().await.unwrap(), 1, "what lies in the wire belongs to it");
         guest.send(3);
         wait_until("the third frame was read", || *guest.port.held().borrow() == 3 * HELD).await;
-        guest.port.advance(G2).await.unwrap();
+        guest.port.advance_generation(G2).await.unwrap();
         assert_eq!(guest.port.counters().frames_out, 0);
 
-        guest.port.release(1).await;
+        guest.port.release_output(1).await;
         assert_eq!((peer.recv_number().await, peer.recv_number().await), (1, 2));
         assert_eq!(guest.port.counters().frames_out, 2);
         guest.port.stop_holding(1).await;
@@ -187,14 +187,14 @@ fn large_frame_is_segmented_only_where_needed() {
         for port in [&guest.port, &other.port] {
             port.open_gate(G1).await.unwrap();
         }
-        guest.port.hold(1, 1).await.unwrap();
+        guest.port.hold_output(1, 1).await.unwrap();
 
         for tag in [&[][..], &TAG] {
             let stream = stream(PEER, GUEST, tag, 65_000);
             guest.send_raw(&stream);
-            let epoch = guest.port.seal().await.unwrap();
+            let epoch = guest.port.end_epoch().await.unwrap();
             assert_eq!(*guest.port.held().borrow(), stream.len() as u64);
-            guest.port.release(epoch).await;
+            guest.port.release_output(epoch).await;
 
             for _ in 0..65 {
                 let segment = other.recv().await;
@@ -254,14 +254,14 @@ fn an_announcement_in_lockstep_waits_for_its_epoch() {
     in_namespace(|| async {
         let _peer = BridgePeer::join();
         let guest = NicPortWithFakeQemu::start_open().await;
-        guest.port.hold(1, 1).await.unwrap();
+        guest.port.hold_output(1, 1).await.unwrap();
 
         guest.port.announce(GUEST).await.unwrap();
         wait_until("all three frames wait", || *guest.port.held().borrow() == 3 * HELD).await;
         assert_eq!((learnt_port(GUEST), guest.port.counters().announced), (None, 0));
 
-        let epoch = guest.port.seal().await.unwrap();
-        guest.port.release(epoch).await;
+        let epoch = guest.port.end_epoch().await.unwrap();
+        guest.port.release_output(epoch).await;
         assert_eq!(learnt_port(GUEST), Some(guest.tap.clone()));
         assert_eq!((guest.port.counters().announced, guest.port.counters().frames_out), (3, 0));
     });
@@ -543,9 +543,9 @@ fn frames_and_epochs_do_not_wait_for_the_rtnl_lock() {
         guest.port.open_gate(G1).await.unwrap();
         guest.port.announce(GUEST).await.unwrap();
         wait_until("it is announced", || guest.port.counters().announced == 3).await;
-        guest.port.hold(1, 1).await.unwrap();
+        guest.port.hold_output(1, 1).await.unwrap();
         guest.send(7);
-        guest.port.release(guest.port.seal().await.unwrap()).await;
+        guest.port.release_output(guest.port.end_epoch().await.unwrap()).await;
         assert_eq!(peer.recv_number().await, 7);
 
         drop(held);

@@ -102,9 +102,9 @@ async fn each_vlan_gets_the_announcement() {
     let asked = [tag(&guest.recv().await), tag(&guest.recv().await), tag(&guest.recv().await)];
     assert_eq!(asked, [None, Some(10), Some(11)], "the guest is asked for its groups in each");
 
-    guest.port.hold(1, 1).await.unwrap();
+    guest.port.hold_output(1, 1).await.unwrap();
     guest.port.announce(GUEST).await.unwrap();
-    guest.port.release(guest.port.seal().await.unwrap()).await;
+    guest.port.release_output(guest.port.end_epoch().await.unwrap()).await;
     assert_eq!(three().await, [Some(20), Some(10), Some(11)]);
     assert_eq!(guest.port.counters().frames_out, 0, "none of them is the guest's");
 }

@@ -199,7 +199,7 @@ impl ChaosSimWorld {
 
     fn bootstrap(&mut self) -> Result<(), String> {
         let cluster = ClusterId(self.rng.bytes());
-        let found = Command::Found { cluster, name: "n1".into(), address: address(0), key: [1; 32] };
+        let found = Command::Bootstrap { cluster, name: "n1".into(), address: address(0), key: [1; 32] };
         self.append(&self.proposal(0, OpId([1; 16]), found))?;
         for node in 0..NODES {
             let number = u8::try_from(node).unwrap_or_default();
@@ -216,8 +216,12 @@ impl ChaosSimWorld {
                 let join = Command::Join { secret_hash, name, address: address(node), key: [number + 1; 32] };
                 propose(self, 0, join)?;
             }
-            let facts = HostCapabilities::default().with_level(LEVEL);
-            let start = Command::StartIncarnation { after: Incarnation::default(), address: address(node), facts };
+            let capabilities = HostCapabilities::default().with_level(LEVEL);
+            let start = Command::StartIncarnation {
+                previous_incarnation: Incarnation::default(),
+                address: address(node),
+                capabilities,
+            };
             propose(self, node, start)?;
         }
         self.schedule(0, ChaosSimEvent::User);
@@ -242,9 +246,9 @@ impl ChaosSimWorld {
         Proposal {
             user: None,
             scope: None,
-            trigger: None,
+            automatic_reason: None,
             id,
-            by: node_id(by),
+            proposer: node_id(by),
             at: self.now + self.nodes[by].skew_ms,
             command,
         }
@@ -296,7 +300,8 @@ impl ChaosSimWorld {
 
     fn on_proposal(&mut self, proposal: &Proposal) -> Result<(), String> {
         let accepted = self.append(proposal)?;
-        let node = (0..NODES).find(|node| node_id(*node) == proposal.by).ok_or("proposal from an unknown node")?;
+        let node =
+            (0..NODES).find(|node| node_id(*node) == proposal.proposer).ok_or("proposal from an unknown node")?;
         if matches!(proposal.command, Command::Chaos(ChaosCommand::BeginFault { .. })) {
             self.outcome.refused += u64::from(!accepted);
             self.send(ChaosSimEvent::Reply { node, fault: proposal.id, accepted });
@@ -317,7 +322,7 @@ impl ChaosSimWorld {
         self.log += 1;
         let before = self.state.clone();
         let outcome = self.state.apply_with(&self.settings.rules, self.log, proposal).outcome;
-        self.trace.line(self.now, format_args!("{} {:?} => {outcome:?}", proposal.by, proposal.command));
+        self.trace.line(self.now, format_args!("{} {:?} => {outcome:?}", proposal.proposer, proposal.command));
         if self.settings.check_state {
             let step = invariant::check(&before, &self.state, proposal, &outcome);
             step.and_then(|()| self.state.check()).map_err(|violation| format!("the state machine: {violation}"))?;

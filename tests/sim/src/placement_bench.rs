@@ -52,7 +52,7 @@ pub fn measure(nodes: u64, vms: u64) -> FailoverPlanningTimes {
         let loss = VmScheduler::new(&state, BTreeSet::new()).plan_failover(*node);
         took.push(began.elapsed());
         times.placed += loss.moved.len();
-        times.down += loss.down.len();
+        times.down += loss.stays_down.len();
     }
     took.sort_unstable();
     times.all = began.elapsed();
@@ -85,16 +85,17 @@ fn cluster(nodes: u64, vms: u64, rng: &mut SeededSimRng) -> ClusterState {
 }
 
 fn host(id: NodeId) -> Node {
-    let facts = HostCapabilities { memory_mib: HOST_GIB * 1024, qemu: "10".into(), ..HostCapabilities::default() };
+    let capabilities =
+        HostCapabilities { memory_mib: HOST_GIB * 1024, qemu: "10".into(), ..HostCapabilities::default() };
     Node {
         id,
         name: format!("n{}", id.0),
         address: ([10, 0, 0, 1], 7700).into(),
-        key: [0; 32],
+        key_hash: [0; 32],
         incarnation: Incarnation(1),
-        facts,
-        joined: 0,
-        authority: false,
+        capabilities,
+        joined_at: 0,
+        holds_ca_key: false,
         labels: BTreeSet::new(),
         drain: None,
         witness: false,
@@ -118,20 +119,20 @@ fn guest(number: u64, home: NodeId, memory_mib: u64) -> Vm {
         failed_starts: 0,
         generation_id: None,
         boot_memory_mib: None,
-        since: 0,
-        created: 0,
+        phase_changed_at: 0,
+        created_at: 0,
         protection: Protection::Restart,
         lockstep_policy: Default::default(),
         unwanted_pair: None,
-        protection_asked: 0,
+        protection_requested_at: 0,
         pair: None,
-        leased: true,
+        committed_to_lease: true,
         placement: Default::default(),
-        next: None,
-        reboot: None,
-        taken: None,
+        next_spec: None,
+        pending_reboot: None,
+        takeover: None,
         successor: None,
-        exposure: Default::default(),
+        unprotected_time: Default::default(),
     }
 }
 
@@ -144,20 +145,20 @@ fn disk(number: u64, nodes: [u64; 2]) -> Volume {
         name: format!("volume-{number}"),
         size: GIB,
         generation: Generation(1),
-        user: Some(VmId(number)),
-        holder: None,
-        set: replicas.keys().copied().collect(),
-        authority: ReplicaId(0),
+        attached_vm: Some(VmId(number)),
+        hold: None,
+        in_sync: replicas.keys().copied().collect(),
+        authoritative_replica: ReplicaId(0),
         replicas,
-        version: 1,
-        created: 0,
-        moving: None,
-        incomplete: false,
+        set_version: 1,
+        created_at: 0,
+        migration: None,
+        import_incomplete: false,
         serial: None,
         rewind: None,
-        missing_replicas: 0,
+        missing_replica_count: 0,
         mismatched: Default::default(),
-        placed_by_user: None,
+        user_placement_index: None,
         named_after: None,
         restore: None,
         snapshot: None,

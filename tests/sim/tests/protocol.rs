@@ -246,7 +246,7 @@ fn detects_output_released_when_hold_is_full() {
     assert_detected(&with_defect(ReleaseWhenFull), &["memory went back", "(rule 1)"]);
 }
 
-/// An owner resumes its guest after a late `Paired`, under a fence grant that outlasts the takeover.
+/// An owner resumes its guest after a late `ActivatePair`, under a fence grant that outlasts the takeover.
 #[test]
 fn detects_unheld_lockstep_announcement() {
     let failure = first_failure(&with_defect(AnnouncementNotHeld));

@@ -90,7 +90,9 @@ fn apply(consensus: &Consensus, applied: u64, entries: &[Entry]) -> bool {
         }
         view.applied = log_id.index;
         if let EntryPayload::Normal(data) = payload
-            && data.apply(Arc::make_mut(&mut view.state), &consensus.shared().config.rules, position(*log_id)).is_err()
+            && data
+                .apply(Arc::make_mut(&mut view.state), &consensus.shared().config.safety_checks, position(*log_id))
+                .is_err()
         {
             return false;
         }

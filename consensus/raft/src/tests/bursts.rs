@@ -98,7 +98,7 @@ async fn late_retry(rules: ApplySafetyChecks, is_isolated: bool) -> (Result<Appl
     cluster.join().await;
     cluster.wait_for_voters(3).await;
     cluster.upgrade().await;
-    cluster.node(3).linearizable(SOON).await.unwrap();
+    cluster.node(3).linearizable_read(SOON).await.unwrap();
     cluster.network.drop_replies(PROPOSE, usize::MAX);
     let proposer = cluster.node(3);
     let others = async {
@@ -112,7 +112,7 @@ async fn late_retry(rules: ApplySafetyChecks, is_isolated: bool) -> (Result<Appl
         cluster.network.drop_replies(PROPOSE, 0);
     };
     let (result, ()) = tokio::join!(proposer.propose(proposal(900, NodeId(3), label("first")), LONG), others);
-    cluster.node(1).linearizable(SOON).await.unwrap();
+    cluster.node(1).linearizable_read(SOON).await.unwrap();
     let is_set = has_label(&cluster.node(1).watch().borrow(), "first");
     (result, is_set)
 }

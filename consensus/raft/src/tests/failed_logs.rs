@@ -27,8 +27,11 @@ async fn wait_for_log_health(cluster: &InMemoryRaftCluster, node: u64, fails: bo
 async fn leader_with_full_disk_is_replaced_but_not_declared_dead() {
     let mut cluster = InMemoryRaftCluster::with_nodes(3).await;
     assert!(is_leader(&cluster.node(1)));
-    let start =
-        Command::StartIncarnation { after: Incarnation(0), address: address(1), facts: HostCapabilities::default() };
+    let start = Command::StartIncarnation {
+        previous_incarnation: Incarnation(0),
+        address: address(1),
+        capabilities: HostCapabilities::default(),
+    };
     cluster.propose(1, start).await;
     let vm = run_a_vm(&mut cluster, 1).await;
 
@@ -43,7 +46,7 @@ async fn leader_with_full_disk_is_replaced_but_not_declared_dead() {
     let seen = health(&cluster, leader.0, 1).await;
     assert_eq!(seen.verdict, LivenessVerdict::Alive, "{seen:?}");
     assert!(matches!(seen.log, RaftLogHealth::Failed { .. }), "{seen:?}");
-    let release = Command::Vm(VmCommand::ReleaseLost { vm, expect: Generation(1), operator: "anna".into() });
+    let release = Command::Vm(VmCommand::ReleaseFromLostHost { vm, expect: Generation(1), operator: "anna".into() });
     assert_refused(&cluster.node(2).propose(proposal(900, NodeId(2), release), SOON).await, "log");
 }
 
@@ -55,8 +58,8 @@ async fn node_with_failed_log_reads_and_proposes_but_makes_no_quorum() {
     wait_for_log_health(&cluster, 1, true).await;
 
     let applied = cluster.node(1).propose(token(42, NodeId(1)), LONG).await.unwrap();
-    assert!(cluster.node(1).linearizable(LONG).await.unwrap() >= applied.index);
-    cluster.node(2).linearizable(LONG).await.unwrap();
+    assert!(cluster.node(1).linearizable_read(LONG).await.unwrap() >= applied.index);
+    cluster.node(2).linearizable_read(LONG).await.unwrap();
     let [own, other] = [1, 2].map(|node| cluster.node(node).watch().borrow().state.clone());
     assert_eq!(own, other);
 
@@ -87,7 +90,7 @@ async fn node_rejoins_without_stale_views_once_space_is_free() {
     wait_for_log_health(&cluster, 1, false).await;
     assert_eq!(cluster.node(1).incarnation(), incarnation);
     cluster.add_token(1, 44).await;
-    cluster.node(1).linearizable(SOON).await.unwrap();
+    cluster.node(1).linearizable_read(SOON).await.unwrap();
     let reported = async || health(&cluster, 2, 1).await.log == RaftLogHealth::Healthy;
     poll_until(SOON, 50, reported).await.expect("the leader never saw the recovery");
 }

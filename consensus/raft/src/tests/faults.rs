@@ -22,7 +22,7 @@ async fn cluster_survives_leader_failure() {
 #[tokio::test(start_paused = true)]
 async fn a_dead_leader_is_replaced_within_two_leases() {
     let cluster = InMemoryRaftCluster::with_nodes(3).await;
-    cluster.node(3).linearizable(SOON).await.unwrap();
+    cluster.node(3).linearizable_read(SOON).await.unwrap();
     let begun = tokio::time::Instant::now();
     cluster.kill(1).await;
 
@@ -41,7 +41,7 @@ async fn leader_with_slow_network_commits_or_yields() {
         let decided = cluster.node(2).propose(token(41, NodeId(2)), SOON).await;
 
         assert!(decided.is_ok(), "{delay_ms} ms: {decided:?}");
-        cluster.node(3).linearizable(Duration::from_secs(1)).await.unwrap();
+        cluster.node(3).linearizable_read(Duration::from_secs(1)).await.unwrap();
         assert_eq!(*cluster.node(2).leader().borrow() == Some(NodeId(1)), stays, "{delay_ms} ms");
     }
 }
@@ -77,7 +77,7 @@ async fn total_power_loss_keeps_acknowledged_entries() {
     }
 
     for node in 1..=3 {
-        cluster.node(node).linearizable(SOON).await.unwrap();
+        cluster.node(node).linearizable_read(SOON).await.unwrap();
         let state = cluster.node(node).watch().borrow().state.clone();
         assert!((100..120).all(|number| state.tokens.contains_key(&hash(number))), "node {node} lost something");
     }
@@ -94,7 +94,7 @@ async fn minority_never_commits_and_reports_unknown_outcomes() {
     let alone = cluster.node(1).propose(token(42, leader), Duration::from_secs(3)).await;
     assert!(matches!(alone, Err(ProposeError::Unknown { .. })), "{alone:?}");
     assert!(matches!(
-        cluster.node(1).linearizable(Duration::from_secs(2)).await,
+        cluster.node(1).linearizable_read(Duration::from_secs(2)).await,
         Err(LinearizableReadError::NoLeader { .. })
     ));
 
@@ -152,7 +152,7 @@ async fn lost_reply_at_deadline_gives_unknown_outcome() {
     let outcome = cluster.node(2).propose(token(42, NodeId(2)), Duration::from_secs(3)).await;
 
     assert!(matches!(outcome, Err(ProposeError::Unknown { .. })), "{outcome:?}");
-    cluster.node(2).linearizable(SOON).await.unwrap();
+    cluster.node(2).linearizable_read(SOON).await.unwrap();
     assert!(cluster.node(2).watch().borrow().state.tokens.contains_key(&hash(42)), "the proposal did take effect");
 }
 
@@ -181,7 +181,7 @@ async fn a_node_that_lost_only_the_leader_does_not_depose_it_either() {
     tokio::time::sleep(Duration::from_secs(30)).await;
     assert!(cluster.node(3).status().term == before.term, "it campaigned although node 2 reaches the leader");
     cluster.network.heal();
-    cluster.node(3).linearizable(SOON).await.unwrap();
+    cluster.node(3).linearizable_read(SOON).await.unwrap();
 
     let after = cluster.node(1).status();
     assert_eq!((after.role, after.term), (RaftRole::Leader, before.term));
@@ -195,7 +195,7 @@ async fn a_single_node_leads_again_after_a_power_cut() {
 
     let again = cluster.start(1).await;
 
-    again.linearizable(SOON).await.unwrap();
+    again.linearizable_read(SOON).await.unwrap();
     assert!(again.watch().borrow().state.tokens.contains_key(&hash(42)));
 }
 
@@ -210,7 +210,7 @@ async fn a_leader_that_was_killed_forgets_nothing_that_was_committed() {
     cluster.kill(1).await;
 
     let again = cluster.start(1).await;
-    let index = again.linearizable(LONG).await.unwrap();
+    let index = again.linearizable_read(LONG).await.unwrap();
 
     assert!(index >= committed, "a read that begins after entry {committed} was committed needs only {index}");
 }

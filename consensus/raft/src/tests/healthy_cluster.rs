@@ -44,7 +44,7 @@ async fn a_read_on_a_follower_sees_the_write_before_it() {
     for number in 100..120 {
         let written = cluster.add_token(2, number).await;
 
-        let index = follower.linearizable(SOON).await.unwrap();
+        let index = follower.linearizable_read(SOON).await.unwrap();
 
         assert!(index >= written.index);
         let view = follower.watch().borrow().clone();

@@ -18,8 +18,8 @@ const PAST_VOTER_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// In these clusters the bootstrap node never started an incarnation.
 fn remove(node: u64, heir: u64) -> Command {
-    let after = Incarnation(u64::from(node != 1));
-    Command::RemoveNode { node: NodeId(node), after, heir: NodeId(heir), lost: false }
+    let expected_incarnation = Incarnation(u64::from(node != 1));
+    Command::RemoveNode { node: NodeId(node), expected_incarnation, new_home: NodeId(heir), lost: false }
 }
 
 /// Waits until `asked` knows that these, and nobody else, vote.
@@ -46,10 +46,10 @@ pub(super) async fn run_a_vm(cluster: &mut InMemoryRaftCluster, owner: u64) -> V
         ..VmSpec::default()
     };
     let create = Command::CreateVm { spec, home: NodeId(owner), desired: DesiredVmState::Running };
-    let ApplyOutcome::Created(vm) = cluster.propose(owner, create).await.outcome else { panic!("created") };
+    let ApplyOutcome::VmCreated(vm) = cluster.propose(owner, create).await.outcome else { panic!("created") };
     let incarnation = cluster.node(owner).watch().borrow().state.nodes[&NodeId(owner)].incarnation;
     let claim = Command::Vm(VmCommand::Claim { vm, expect: Generation(0), incarnation });
-    assert_eq!(cluster.propose(owner, claim).await.outcome, ApplyOutcome::Owned(Generation(1)));
+    assert_eq!(cluster.propose(owner, claim).await.outcome, ApplyOutcome::NewGeneration(Generation(1)));
     vm
 }
 
@@ -138,9 +138,12 @@ async fn removed_node_is_notified_demoted_and_locked_out() {
     for node in [1, 2, 4] {
         cluster.start(node).await;
     }
-    cluster.node(1).linearizable(LONG).await.unwrap();
-    let start =
-        Command::StartIncarnation { after: Incarnation(1), address: address(3), facts: HostCapabilities::default() };
+    cluster.node(1).linearizable_read(LONG).await.unwrap();
+    let start = Command::StartIncarnation {
+        previous_incarnation: Incarnation(1),
+        address: address(3),
+        capabilities: HostCapabilities::default(),
+    };
     let refused = cluster.try_propose(3, 900, start.clone()).await;
     assert!(matches!(refused, Err(ProposeError::NoLeader { .. } | ProposeError::Unknown { .. })), "{refused:?}");
     let forged = crate::rpc_messages::ProposeRequest {
@@ -154,7 +157,7 @@ async fn removed_node_is_notified_demoted_and_locked_out() {
         let _ = cluster.node(node).handle_rpc(NodeId(3), pollux_wire::rpc_method_numbers::PROPOSE, &body).await;
         assert!(!cluster.node(node).admits(NodeId(3)), "node {node} forgot it");
     }
-    cluster.node(1).linearizable(SOON).await.unwrap();
+    cluster.node(1).linearizable_read(SOON).await.unwrap();
     let state = cluster.node(1).watch().borrow().state.clone();
     assert!(state.is_removed(NodeId(3)) && !state.nodes.contains_key(&NodeId(3)));
 }
@@ -240,7 +243,8 @@ async fn a_vm_is_released_only_while_the_leader_counts_its_host_dead() {
     let busy = cluster.propose(1, remove(3, 1)).await.outcome;
     assert!(matches!(&busy, ApplyOutcome::Refused(why) if why.to_string().contains("VM web")), "{busy:?}");
 
-    let lost = Command::RemoveNode { node: NodeId(2), after: Incarnation(1), heir: NodeId(1), lost: true };
+    let lost =
+        Command::RemoveNode { node: NodeId(2), expected_incarnation: Incarnation(1), new_home: NodeId(1), lost: true };
     assert_refused(&cluster.try_propose(1, 899, lost).await, "is alive");
 
     cluster.kill(3).await;
@@ -253,12 +257,13 @@ async fn a_vm_is_released_only_while_the_leader_counts_its_host_dead() {
     assert_refused(&cluster.try_propose(2, 902, release.clone()).await, "try again in");
 
     tokio::time::sleep(Duration::from_millis(3_000)).await;
-    assert_eq!(cluster.try_propose(2, 903, release).await.unwrap(), ApplyOutcome::Owned(Generation(2)));
+    assert_eq!(cluster.try_propose(2, 903, release).await.unwrap(), ApplyOutcome::NewGeneration(Generation(2)));
     assert_eq!(cluster.propose(1, remove(3, 1)).await.outcome, ApplyOutcome::Done);
 
     // The leader no longer monitors the node, which must not hold up a repeated request.
     tokio::time::sleep(Duration::from_millis(3_000)).await;
-    let again = Command::RemoveNode { node: NodeId(3), after: Incarnation(1), heir: NodeId(1), lost: true };
+    let again =
+        Command::RemoveNode { node: NodeId(3), expected_incarnation: Incarnation(1), new_home: NodeId(1), lost: true };
     let repeated = cluster.try_propose(1, 904, again).await;
     assert!(matches!(repeated, Ok(ApplyOutcome::Refused(_))), "{repeated:?}");
 }
@@ -281,7 +286,7 @@ async fn data_is_abandoned_only_while_its_host_is_lost() {
     assert_eq!(give_up(902).await.unwrap().outcome, ApplyOutcome::Done);
 
     // It returns between two steps.
-    cluster.start(3).await.linearizable(LONG).await.unwrap();
+    cluster.start(3).await.linearizable_read(LONG).await.unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_refused(&give_up(903).await, "n3 is alive");
     let state = cluster.node(1).watch().borrow().state.clone();
@@ -290,7 +295,7 @@ async fn data_is_abandoned_only_while_its_host_is_lost() {
 }
 
 fn release_lost(vm: VmId) -> Command {
-    Command::Vm(VmCommand::ReleaseLost { vm, expect: Generation(1), operator: "carol".into() })
+    Command::Vm(VmCommand::ReleaseFromLostHost { vm, expect: Generation(1), operator: "carol".into() })
 }
 
 /// The node leads again after another did, and its task has not yet reset the old failure detector.
@@ -309,7 +314,10 @@ async fn detector_from_earlier_term_declares_no_node_lost() {
 
     // Control: the same detector in the current term.
     leader.heartbeats().set_stale_detector(term, (1..=3).map(NodeId));
-    assert_eq!(cluster.try_propose(1, 901, release_lost(vm)).await.unwrap(), ApplyOutcome::Owned(Generation(2)));
+    assert_eq!(
+        cluster.try_propose(1, 901, release_lost(vm)).await.unwrap(),
+        ApplyOutcome::NewGeneration(Generation(2))
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -350,7 +358,7 @@ async fn elections_are_counted_and_a_quiet_cluster_has_none() {
 #[tokio::test(start_paused = true)]
 async fn node_reports_time_since_leader_contact() {
     let cluster = InMemoryRaftCluster::with_nodes(3).await;
-    cluster.node(3).linearizable(SOON).await.unwrap();
+    cluster.node(3).linearizable_read(SOON).await.unwrap();
     tokio::time::sleep(SOON).await;
     for node in [1, 3] {
         let age = cluster.node(node).since_leader_contact().expect("it had leader contact");

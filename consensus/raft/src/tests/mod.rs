@@ -36,8 +36,8 @@ fn id(number: u64) -> OpId {
     OpId(u128::from(number).to_be_bytes())
 }
 
-fn proposal(number: u64, by: NodeId, command: Command) -> Proposal {
-    Proposal { user: None, scope: None, trigger: None, id: id(number), by, at: 1_000, command }
+fn proposal(number: u64, proposer: NodeId, command: Command) -> Proposal {
+    Proposal { user: None, scope: None, automatic_reason: None, id: id(number), proposer, at: 1_000, command }
 }
 
 fn address(node: u64) -> std::net::SocketAddr {
@@ -52,7 +52,7 @@ fn hash(number: u64) -> [u8; 32] {
 
 fn bootstrap(number: u64) -> Proposal {
     let command =
-        Command::Found { cluster: ClusterId([7; 16]), name: "n1".to_owned(), address: address(1), key: hash(1) };
+        Command::Bootstrap { cluster: ClusterId([7; 16]), name: "n1".to_owned(), address: address(1), key: hash(1) };
     proposal(number, NodeId(1), command)
 }
 
@@ -100,9 +100,13 @@ impl InMemoryRaftCluster {
     /// Restarts the first three nodes with this version, which raises the level if there are no others.
     async fn upgrade(&mut self) {
         for node in 1..=3 {
-            let after = Incarnation(u64::from(node != 1));
-            let facts = HostCapabilities::default().with_level(pollux_state::feature_level::LEVEL);
-            self.propose(node, Command::StartIncarnation { after, address: address(node), facts }).await;
+            let previous_incarnation = Incarnation(u64::from(node != 1));
+            let capabilities = HostCapabilities::default().with_level(pollux_state::feature_level::LEVEL);
+            self.propose(
+                node,
+                Command::StartIncarnation { previous_incarnation, address: address(node), capabilities },
+            )
+            .await;
         }
     }
 
@@ -115,7 +119,7 @@ impl InMemoryRaftCluster {
         let store = RaftStoreLocation::Memory(Arc::clone(disk));
         ConsensusConfig {
             retention: self.retention,
-            rules: self.rules.clone(),
+            safety_checks: self.rules.clone(),
             seed: Some(node),
             ..ConsensusConfig::new(NodeId(node), store)
         }
@@ -144,8 +148,12 @@ impl InMemoryRaftCluster {
         let join = Command::Join { secret_hash, name, address: address(node), key: hash(node) };
         assert_eq!(self.propose(1, join).await.outcome, ApplyOutcome::Joined(NodeId(node)));
         let consensus = self.start(node).await;
-        let after = Incarnation(0);
-        let start = Command::StartIncarnation { after, address: address(node), facts: HostCapabilities::default() };
+        let previous_incarnation = Incarnation(0);
+        let start = Command::StartIncarnation {
+            previous_incarnation,
+            address: address(node),
+            capabilities: HostCapabilities::default(),
+        };
         assert_eq!(self.propose(node, start).await.outcome, ApplyOutcome::Incarnation(Incarnation(1)));
         consensus
     }

@@ -30,7 +30,7 @@ fn is_in_log(cluster: &InMemoryRaftCluster, number: u64) -> bool {
 async fn upgraded_cluster() -> InMemoryRaftCluster {
     let mut cluster = InMemoryRaftCluster::with_nodes(3).await;
     cluster.upgrade().await;
-    cluster.node(3).linearizable(SOON).await.unwrap();
+    cluster.node(3).linearizable_read(SOON).await.unwrap();
     cluster
 }
 

@@ -22,7 +22,7 @@ async fn a_late_node_catches_up_through_a_snapshot() {
     timeout(LONG, purged).await.expect("the log was never compacted").unwrap();
 
     let second = cluster.join().await;
-    second.linearizable(SOON).await.unwrap();
+    second.linearizable_read(SOON).await.unwrap();
 
     assert!(second.status().snapshot.is_some(), "it has all entries from a snapshot: the log's beginning is gone");
     let one = cluster.node(1).watch().borrow().clone();
@@ -43,7 +43,7 @@ async fn restart_loads_snapshot_and_replays_log() {
 
     let again = cluster.start(1).await;
 
-    again.linearizable(SOON).await.unwrap();
+    again.linearizable_read(SOON).await.unwrap();
     let after = again.watch().borrow().clone();
     assert_eq!(after.state, before.state, "the same log gives the same state, snapshot or not");
 }
@@ -56,8 +56,12 @@ async fn leader_partitioned_during_removal_can_remove_again() {
     }
     cluster.wait_for_voters(5).await;
     assert!(is_leader(&cluster.node(1)));
-    let remove =
-        |node: u64| Command::RemoveNode { node: NodeId(node), after: Incarnation(1), heir: NodeId(1), lost: false };
+    let remove = |node: u64| Command::RemoveNode {
+        node: NodeId(node),
+        expected_incarnation: Incarnation(1),
+        new_home: NodeId(1),
+        lost: false,
+    };
 
     // It appends the removal, but cannot replicate it.
     cluster.network.isolate(NodeId(1));
@@ -69,7 +73,7 @@ async fn leader_partitioned_during_removal_can_remove_again() {
         cluster.node(2).propose(proposal(number, NodeId(2), refused), SOON).await.unwrap();
     }
     cluster.network.heal();
-    cluster.node(1).linearizable(LONG).await.unwrap();
+    cluster.node(1).linearizable_read(LONG).await.unwrap();
     assert!(cluster.node(1).status().snapshot.is_some(), "it caught up by a snapshot");
 
     // Make it the leader again: the others may elect it once the leader's lease has expired.

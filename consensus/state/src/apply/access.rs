@@ -25,13 +25,13 @@ impl LogEntryApplier<'_> {
             AccessCommand::SetGroupRole { group } => self.set_group_role(group)?,
             AccessCommand::RemoveGroupRole { group } => self.remove_group_role(group)?,
             AccessCommand::SetQuota { tag, quota } => self.set_quota(tag, quota.as_deref())?,
-            AccessCommand::OfferAuthority { certificate } => {
+            AccessCommand::OfferCaCertificate { certificate } => {
                 if certificate.len() > CERTIFICATE_MAX {
                     return Err(Refusal::invalid("certificate", format!("give at most {CERTIFICATE_MAX} bytes")));
                 }
                 // This is the CA certificate of the HTTPS APIs. Only the first offer is kept, because user keys pin it.
-                if self.state.access.authority.is_empty() {
-                    self.state.access.authority.clone_from(certificate);
+                if self.state.access.ca_certificate.is_empty() {
+                    self.state.access.ca_certificate.clone_from(certificate);
                 }
                 return Ok(ApplyOutcome::Done);
             }
@@ -48,13 +48,13 @@ impl LogEntryApplier<'_> {
 
         // The change may have revoked a key, and the sessions of that key end with it.
         self.end_stale_sessions();
-        self.event(EventSubject::default(), text);
+        self.record_event(EventSubject::default(), text);
         Ok(ApplyOutcome::Done)
     }
 
     fn check_may_change_access(&self, command: &AccessCommand) -> Result<(), Refusal> {
         // A witness may run in a less trusted location.
-        self.host(self.proposal.by)?;
+        self.host(self.proposal.proposer)?;
         // Signing in with a key and signing out need no admin.
         if matches!(command, AccessCommand::BeginSession { .. } | AccessCommand::EndSession { .. }) {
             return Ok(());
@@ -74,23 +74,30 @@ impl LogEntryApplier<'_> {
         &mut self,
         name: &str,
         role: AccessRole,
-        key: [u8; 32],
+        key_hash: [u8; 32],
         scope: Option<&AccessScope>,
     ) -> Result<String, Refusal> {
         let scope = scope.cloned().unwrap_or_default();
         check_name("user", name)?;
         scope.validate()?;
-        self.check_key_unused(&key)?;
+        self.check_key_unused(&key_hash)?;
         let users = &mut self.state.access.users;
         if users.contains_key(name) {
             return Err(Refusal::NameTaken(name.into()));
         }
         if users.len() >= USERS_MAX {
-            return Err(Refusal::full("users", USERS_MAX));
+            return Err(Refusal::limit_reached("users", USERS_MAX));
         }
 
         let text = format!("user {name} was added as {}{scope}", role.name());
-        let user = User { role, key, since: self.proposal.at, scope, subject: None, grants: Vec::new() };
+        let user = User {
+            role,
+            key_hash,
+            key_issued_at: self.proposal.at,
+            scope,
+            provider_subject: None,
+            granting_groups: Vec::new(),
+        };
         users.insert(name.into(), user);
         Ok(text)
     }
@@ -112,16 +119,17 @@ impl LogEntryApplier<'_> {
         self.check_key_unused(&key)?;
         let now = self.proposal.at;
         let user = self.user_with_key_mut(name)?;
-        user.key = key;
-        user.since = now;
+        user.key_hash = key;
+        user.key_issued_at = now;
         Ok(format!("user {name} has a new key"))
     }
 
     fn remove_user(&mut self, name: &str) -> Result<String, Refusal> {
-        // Only users of single sign-on have a `subject`, their ID at the provider. All others sign in with a key.
-        let has_key = self.user_mut(name)?.subject.is_none();
+        // Only users of single sign-on have a `provider_subject`, their ID at the provider. All others sign in with a
+        // key.
+        let has_key = self.user_mut(name)?.provider_subject.is_none();
         let access = &mut self.state.access;
-        let has_last_key = has_key && access.users.values().filter(|user| user.subject.is_none()).count() == 1;
+        let has_last_key = has_key && access.users.values().filter(|user| user.provider_subject.is_none()).count() == 1;
         if has_last_key && access.single_sign_on.is_some() {
             let why = format!(
                 "{name} has the last key, which single sign-on needs as its fallback; run `pollux sso disable` first"
@@ -140,7 +148,7 @@ impl LogEntryApplier<'_> {
     /// Refuses a user of single sign-on.
     fn user_with_key_mut(&mut self, name: &str) -> Result<&mut User, Refusal> {
         let user = self.user_mut(name)?;
-        if user.subject.is_some() {
+        if user.provider_subject.is_some() {
             let why = format!("{name} signs in at the OpenID provider, has the role of their groups, and no key");
             return Err(Refusal::invalid("user", why));
         }
@@ -149,7 +157,7 @@ impl LogEntryApplier<'_> {
 
     /// A key identifies its user, so it must be unique.
     pub(super) fn check_key_unused(&self, key: &[u8; 32]) -> Result<(), Refusal> {
-        if self.state.access.users.values().any(|user| user.key == *key) {
+        if self.state.access.users.values().any(|user| user.key_hash == *key) {
             return Err(Refusal::invalid("key", "it already belongs to a user"));
         }
         Ok(())

@@ -55,7 +55,7 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::invalid("healing", reason));
         }
 
-        self.state.healing = healing;
+        self.state.ha_overrides = healing;
 
         let minutes = |until: u64| until.saturating_sub(at).div_ceil(60_000);
         let text = if healing.paused_until > at {
@@ -66,7 +66,7 @@ impl LogEntryApplier<'_> {
         } else {
             "VMs of failed hosts are restarted elsewhere automatically".into()
         };
-        self.event(EventSubject::default(), text);
+        self.record_event(EventSubject::default(), text);
         Ok(ApplyOutcome::Done)
     }
 }

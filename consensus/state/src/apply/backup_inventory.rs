@@ -42,10 +42,10 @@ impl LogEntryApplier<'_> {
     ) -> ApplyResult {
         // Otherwise a backup that was deleted since the listing would count as vanished.
         if self.writable_repository(id)?.inventory.version != expect {
-            return Err(Refusal::backup("backups were deleted since the repository was listed"));
+            return Err(Refusal::wrong_backup_state("backups were deleted since the repository was listed"));
         }
         if self.state.backups.recorded_backups() + found.len() > INVENTORY_BACKUPS_MAX {
-            return Err(Refusal::full("recorded backups", INVENTORY_BACKUPS_MAX));
+            return Err(Refusal::limit_reached("recorded backups", INVENTORY_BACKUPS_MAX));
         }
 
         let inventory = self.inventory_mut(id)?;
@@ -72,7 +72,7 @@ impl LogEntryApplier<'_> {
         damage: Option<&RepositoryDamage>,
     ) -> ApplyResult {
         if damage.is_some_and(|damage| damage.backups.len() > DAMAGED_BACKUPS_MAX) {
-            return Err(Refusal::full("damaged backups", DAMAGED_BACKUPS_MAX));
+            return Err(Refusal::limit_reached("damaged backups", DAMAGED_BACKUPS_MAX));
         }
         let repository = self.state.backups.repositories.get_mut(&id).ok_or(Refusal::NoSuchRepository)?;
         repository.damage = damage.map(|damage| RepositoryDamage { what: sanitize(&damage.what), ..damage.clone() });

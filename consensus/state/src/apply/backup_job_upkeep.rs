@@ -16,13 +16,14 @@ use crate::{
 impl ClusterState {
     /// The names of the VMs that a job cannot back up, because they were deleted and nothing has taken their place.
     pub fn unreplaced_vms<'a>(&'a self, job: &'a BackupJob) -> impl Iterator<Item = &'a str> {
-        let unreplaced = job.deleted_vms.iter().filter(|(id, name)| self.replacement(**id, name).is_none());
+        let unreplaced =
+            job.deleted_vms.iter().filter(|(id, name)| self.replacement_of_deleted_vm(**id, name).is_none());
         unreplaced.map(|(_, name)| name.as_str())
     }
 
     /// The deleted VM itself if it was undeleted, or else the VM that has its name now. The VM of a restore test
     /// replaces none.
-    fn replacement(&self, deleted: VmId, name: &str) -> Option<VmId> {
+    fn replacement_of_deleted_vm(&self, deleted: VmId, name: &str) -> Option<VmId> {
         let vm = self.vms.get(&deleted).or_else(|| self.vm_named(name))?;
         if self.is_test_vm(vm) { None } else { Some(vm.id) }
     }
@@ -31,7 +32,7 @@ impl ClusterState {
     pub fn add_replacements(&self, job: &mut BackupJob) {
         let VmSelection::Only(vms) = &mut job.settings.vms else { return };
         job.deleted_vms.retain(|deleted, name| {
-            let Some(replacement) = self.replacement(*deleted, name) else { return true };
+            let Some(replacement) = self.replacement_of_deleted_vm(*deleted, name) else { return true };
             // If there is room the old ID stays, for a VM that is restored from that one's backups.
             if vms.len() >= BACKUP_JOB_VMS_MAX {
                 vms.remove(deleted);
@@ -66,35 +67,38 @@ impl LogEntryApplier<'_> {
     pub(super) fn advance_schedule(&self, job: &mut BackupJob, due: UnixMs) {
         // The schedule returns to one of the earlier due times if this one turns out to come from a wrong clock.
         if self.state.level >= BACKUP_INVENTORY_SINCE {
-            if job.earlier_dues.len() >= BACKUP_JOB_EARLIER_DUES_MAX {
-                job.earlier_dues.remove(0);
+            if job.earlier_due_times.len() >= BACKUP_JOB_EARLIER_DUES_MAX {
+                job.earlier_due_times.remove(0);
             }
-            job.earlier_dues.push(job.last_due);
+            job.earlier_due_times.push(job.last_due_at);
         }
-        job.last_due = due;
+        job.last_due_at = due;
     }
 
     /// Forgets the runs in the future. A past due time that has had its run does not get another, and one that the jump
-    /// has skipped does. This repairs a job after a clock has jumped ahead: only a run later than `last_due` is
+    /// has skipped does. This repairs a job after a clock has jumped ahead: only a run later than `last_due_at` is
     /// accepted, so the job would not run until that time.
     pub(super) fn rewind_backup_job(&mut self, id: BackupJobId, expect: UnixMs) -> ApplyResult {
         let now = self.proposal.at;
         let mut job = self.backup_job(id)?.clone();
-        if job.last_due != expect || !job.is_ahead_of(now) {
-            return Err(Refusal::backup(format!("the last run of backup job {} is not in the future", job.name)));
+        if job.last_due_at != expect || !job.is_ahead_of(now) {
+            return Err(Refusal::wrong_backup_state(format!(
+                "the last run of backup job {} is not in the future",
+                job.name
+            )));
         }
 
         let text = format!(
             "the last run of backup job {} was {} in the future, so a clock has been wrong; its schedule follows the \
              clock of {}",
             job.name,
-            duration(job.last_due - now),
-            self.node_name(self.proposal.by)
+            duration(job.last_due_at - now),
+            self.node_name(self.proposal.proposer)
         );
-        job.earlier_dues.retain(|due| *due <= now);
-        job.last_due = job.earlier_dues.pop().unwrap_or(now);
+        job.earlier_due_times.retain(|due| *due <= now);
+        job.last_due_at = job.earlier_due_times.pop().unwrap_or(now);
         self.state.backups.jobs.insert(id, job);
-        self.event(EventSubject::default(), text);
+        self.record_event(EventSubject::default(), text);
         Ok(ApplyOutcome::Done)
     }
 }

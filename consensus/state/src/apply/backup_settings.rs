@@ -6,14 +6,14 @@ use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     annotations::Annotations,
     backup::{
-        BackupInventory, BackupJob, BackupJobId, BackupJobSettings, BackupRepository, ProofSettings, RepositoryId,
-        RepositorySettings, VmSelection,
+        BackupInventory, BackupJob, BackupJobId, BackupJobSettings, BackupRepository, RepositoryId, RepositorySettings,
+        RestoreTestSettings, VmSelection,
     },
     command::{ApplyOutcome, BackupCommand, Refusal},
     feature_level::BACKUP_INVENTORY_SINCE,
     limits::{
         BACKUP_JOB_VMS_MAX, BACKUP_JOBS_MAX, BACKUP_OVERDUE_MS, BACKUP_SETTING_MAX, OBJECT_LOCK_MS, POOL_PATH_MAX,
-        PROOF_TIMEOUT_MS, REPOSITORIES_MAX, REPOSITORY_TIMEOUT_MS,
+        REPOSITORIES_MAX, REPOSITORY_TIMEOUT_MS, RESTORE_TEST_TIMEOUT_MS,
     },
     text_sanitizing::{duration, list},
     validation::check_name,
@@ -23,8 +23,8 @@ impl LogEntryApplier<'_> {
     pub(super) fn apply_backup_command(&mut self, command: &BackupCommand) -> ApplyResult {
         match command {
             BackupCommand::AddRepository { name, settings } => self.add_repository(name, settings),
-            BackupCommand::ChangeRepository { repository, expect, settings } => {
-                self.change_repository(*repository, expect, settings)
+            BackupCommand::ChangeRepository { repository, expected_settings, settings } => {
+                self.change_repository(*repository, expected_settings, settings)
             }
             BackupCommand::RemoveRepository { repository } => self.remove_repository(*repository),
             BackupCommand::CreateBackupJob { name, settings } => self.create_backup_job(name, settings),
@@ -47,14 +47,16 @@ impl LogEntryApplier<'_> {
             BackupCommand::RestoreVm { spec, home, desired, original } => {
                 self.restore_vm(spec, *home, *desired, *original)
             }
-            BackupCommand::AdoptBackups { repository, expect, backups } => {
-                self.adopt_backups(*repository, *expect, backups)
+            BackupCommand::AdoptBackups { repository, expected_version: expected_settings, backups } => {
+                self.adopt_backups(*repository, *expected_settings, backups)
             }
             BackupCommand::ForgetBackups { repository, backups } => self.forget_backups(*repository, backups),
             BackupCommand::RecordRepositoryDamage { repository, damage } => {
                 self.record_repository_damage(*repository, damage.as_ref())
             }
-            BackupCommand::RewindBackupJob { job, expect } => self.rewind_backup_job(*job, *expect),
+            BackupCommand::RewindBackupJob { job, expected_due_at: expected_settings } => {
+                self.rewind_backup_job(*job, *expected_settings)
+            }
         }
     }
 
@@ -68,7 +70,7 @@ impl LogEntryApplier<'_> {
             let name = &repository.name;
             let why =
                 format!("repository {name} is read-only; use another, or `pollux repo set {name} --read-only=no`");
-            return Err(Refusal::backup(why));
+            return Err(Refusal::wrong_backup_state(why));
         }
         Ok(repository)
     }
@@ -85,7 +87,7 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::NameTaken(name.into()));
         }
         if backups.repositories.len() >= REPOSITORIES_MAX {
-            return Err(Refusal::full("repositories", REPOSITORIES_MAX));
+            return Err(Refusal::limit_reached("repositories", REPOSITORIES_MAX));
         }
 
         backups.last_id += 1;
@@ -95,7 +97,7 @@ impl LogEntryApplier<'_> {
             id,
             name: name.into(),
             settings: settings.clone(),
-            added: self.proposal.at,
+            added_at: self.proposal.at,
             locked_until: None,
             inventory: BackupInventory::default(),
             damage: None,
@@ -112,13 +114,16 @@ impl LogEntryApplier<'_> {
     ) -> ApplyResult {
         let old = self.repository(id)?;
         if old.settings != *expect {
-            return Err(Refusal::backup(format!("repository {} was changed in the meantime; try again", old.name)));
+            return Err(Refusal::wrong_backup_state(format!(
+                "repository {} was changed in the meantime; try again",
+                old.name
+            )));
         }
         self.check_repository(Some(id), settings)?;
         // Nothing may write to it from now on. Jobs block the change, and only successful tasks are kept.
         if settings.read_only {
             self.check_no_jobs(old)?;
-            self.remove_backup_tasks(|task| task.repository == id && task.succeeded().is_none());
+            self.remove_backup_tasks(|task| task.repository == id && task.succeeded_at().is_none());
         }
 
         let old = self.repository(id)?;
@@ -161,7 +166,7 @@ impl LogEntryApplier<'_> {
         if names.is_empty() {
             return Ok(());
         }
-        Err(Refusal::backup(format!(
+        Err(Refusal::wrong_backup_state(format!(
             "repository {} is the destination of backup job {names}; change or delete the job first",
             repository.name
         )))
@@ -173,7 +178,7 @@ impl LogEntryApplier<'_> {
         let name = repository.name.clone();
         if let Some((volume, _)) = self.state.restoring_volumes().find(|(_, restore)| restore.repository == id) {
             let why = format!("it is being restored from repository {name}; wait for that, or delete the volume");
-            return Err(Refusal::volume(volume, why));
+            return Err(Refusal::wrong_volume_state(volume, why));
         }
 
         self.state.backups.repositories.remove(&id);
@@ -189,7 +194,7 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::NameTaken(name.into()));
         }
         if backups.jobs.len() >= BACKUP_JOBS_MAX {
-            return Err(Refusal::full("backup jobs", BACKUP_JOBS_MAX));
+            return Err(Refusal::limit_reached("backup jobs", BACKUP_JOBS_MAX));
         }
 
         backups.last_id += 1;
@@ -199,8 +204,8 @@ impl LogEntryApplier<'_> {
             name: name.into(),
             settings: settings.clone(),
             // Only later due times are accepted, so a new job has missed no run.
-            last_due: self.proposal.at,
-            earlier_dues: Vec::new(),
+            last_due_at: self.proposal.at,
+            earlier_due_times: Vec::new(),
             deleted_vms: BTreeMap::new(),
         };
         backups.jobs.insert(id, job);
@@ -214,11 +219,11 @@ impl LogEntryApplier<'_> {
 
         // A new schedule has missed no run.
         let keeps_schedule = old.settings.schedule == settings.schedule
-            && old.settings.zone == settings.zone
+            && old.settings.time_zone == settings.time_zone
             && old.settings.paused == settings.paused;
         if !keeps_schedule {
-            new.last_due = self.proposal.at;
-            new.earlier_dues.clear();
+            new.last_due_at = self.proposal.at;
+            new.earlier_due_times.clear();
         }
         new.deleted_vms.retain(|vm, _| matches!(&settings.vms, VmSelection::Only(vms) if vms.contains(vm)));
 
@@ -229,7 +234,7 @@ impl LogEntryApplier<'_> {
         self.remove_backup_tasks(|task| {
             let is_still_covered =
                 task.repository == settings.repository && task.vm.is_some_and(|vm| settings.vms.contains(vm));
-            let is_still_wanted = task.is_backup() || settings.proof.is_some();
+            let is_still_wanted = task.is_backup() || settings.restore_test.is_some();
             task.job == Some(id) && !(is_still_covered && is_still_wanted)
         });
         self.done_with_event(text)
@@ -242,12 +247,14 @@ impl LogEntryApplier<'_> {
         if vms.len() > BACKUP_JOB_VMS_MAX {
             return Err(Refusal::invalid("vms", format!("a job names at most {BACKUP_JOB_VMS_MAX}; use `all`")));
         }
-        for (what, text) in [("schedule", &settings.schedule), ("zone", &settings.zone), ("keep", &settings.keep)] {
+        for (what, text) in
+            [("schedule", &settings.schedule), ("zone", &settings.time_zone), ("keep", &settings.retention)]
+        {
             check_text(what, text, BACKUP_SETTING_MAX)?;
         }
         check_duration("overdue-after", settings.overdue_after_ms, &BACKUP_OVERDUE_MS)?;
-        if let Some(proof) = &settings.proof {
-            check_proof(proof)?;
+        if let Some(proof) = &settings.restore_test {
+            check_restore_test(proof)?;
         }
         Ok(())
     }
@@ -260,13 +267,13 @@ impl LogEntryApplier<'_> {
     }
 
     pub(super) fn done_with_event(&mut self, text: String) -> ApplyResult {
-        self.event(EventSubject::default(), text);
+        self.record_event(EventSubject::default(), text);
         Ok(ApplyOutcome::Done)
     }
 }
 
-pub(super) fn check_proof(proof: &ProofSettings) -> Result<(), Refusal> {
-    check_duration("prove-timeout", proof.timeout_ms, &PROOF_TIMEOUT_MS)?;
+pub(super) fn check_restore_test(proof: &RestoreTestSettings) -> Result<(), Refusal> {
+    check_duration("prove-timeout", proof.timeout_ms, &RESTORE_TEST_TIMEOUT_MS)?;
     if let Some(check) = &proof.check {
         check_text("check", check, BACKUP_SETTING_MAX)?;
     }

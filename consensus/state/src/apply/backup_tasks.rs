@@ -2,7 +2,7 @@
 
 use alloc::{format, string::String, vec::Vec};
 
-use super::{ApplyResult, EventSubject, LogEntryApplier, backup_settings::check_proof};
+use super::{ApplyResult, EventSubject, LogEntryApplier, backup_settings::check_restore_test};
 use crate::{
     ClusterState, UnixMs,
     backup::{BackupJobId, BackupTask, BackupTaskId, BackupTaskResult, BackupTaskTerm, BackupWork, RepositoryId},
@@ -24,7 +24,9 @@ impl ClusterState {
         }
 
         let is_up = |node: &Node| {
-            !node.witness && node.incarnation != Incarnation::default() && !self.availability.down.contains(&node.id)
+            !node.witness
+                && node.incarnation != Incarnation::default()
+                && !self.recorded_availability.down.contains(&node.id)
         };
         if let Some(node) = self.nodes.get(&task.node)
             && is_up(node)
@@ -41,7 +43,7 @@ impl ClusterState {
         if task.ended.is_some() {
             return false;
         }
-        let is_alive = self.is_current(runner) && !self.availability.down.contains(&runner.node);
+        let is_alive = self.is_current_incarnation(runner) && !self.recorded_availability.down.contains(&runner.node);
         // A backup belongs on the VM's host, so a claim lapses when the VM moves to another.
         is_alive && self.backup_task_host(task) == Some(runner.node)
     }
@@ -52,7 +54,7 @@ impl ClusterState {
         if task.is_backup()
             && let Some(vm) = task.vm.and_then(|vm| self.vms.get(&vm))
         {
-            if self.availability.down.contains(&vm.location()) {
+            if self.recorded_availability.down.contains(&vm.location()) {
                 return Some("the VM's host is down");
             }
             if vm.display_phase().migration().is_some() {
@@ -93,7 +95,7 @@ impl ClusterState {
         };
         match task.work {
             BackupWork::Backup { .. } => format!("the backup{vm} to {repository}"),
-            BackupWork::Prove { backup, .. } => format!("the restore test of backup {:08x}{vm}", backup >> 32),
+            BackupWork::RestoreTest { backup, .. } => format!("the restore test of backup {:08x}{vm}", backup >> 32),
             BackupWork::Prune | BackupWork::PruneNow => format!("the pruning of repository {repository}"),
             BackupWork::Verify { .. } => format!("the verification of repository {repository}"),
         }
@@ -105,8 +107,10 @@ impl LogEntryApplier<'_> {
     pub(super) fn begin_backup_run(&mut self, id: BackupJobId, due: Option<UnixMs>) -> ApplyResult {
         let mut job = self.backup_job(id)?.clone();
         // Two leaders may both find the job due, and only one run may begin.
-        if due.is_some_and(|due| job.settings.paused || (self.rules.one_run_per_due_time && due <= job.last_due)) {
-            return Err(Refusal::backup(format!(
+        if due.is_some_and(|due| {
+            job.settings.paused || (self.safety_checks.one_run_per_due_time && due <= job.last_due_at)
+        }) {
+            return Err(Refusal::wrong_backup_state(format!(
                 "this run of backup job {} has begun, or the job is paused",
                 job.name
             )));
@@ -122,7 +126,7 @@ impl LogEntryApplier<'_> {
         let vms: Vec<VmId> = self.state.vms.values().filter(wanted).map(|vm| vm.id).collect();
         self.reserve_backup_tasks(vms.len())?;
 
-        let work = BackupWork::Backup { full: false, proof: job.settings.proof.clone() };
+        let work = BackupWork::Backup { full: false, restore_test: job.settings.restore_test.clone() };
         for vm in &vms {
             self.insert_backup_task(job.settings.repository, Some(*vm), Some(id), work.clone());
         }
@@ -131,7 +135,7 @@ impl LogEntryApplier<'_> {
         }
 
         let count = if vms.len() == 1 { "1 VM".into() } else { format!("{} VMs", vms.len()) };
-        self.event(EventSubject::default(), format!("backup job {} has begun, for {count}", job.name));
+        self.record_event(EventSubject::default(), format!("backup job {} has begun, for {count}", job.name));
         self.state.backups.jobs.insert(id, job);
         Ok(ApplyOutcome::Done)
     }
@@ -149,15 +153,17 @@ impl LogEntryApplier<'_> {
         match work {
             BackupWork::Backup { .. } if vm.is_none() => return Err(Refusal::invalid("vm", "a backup needs one")),
             BackupWork::Verify { percent: 101.. } => return Err(Refusal::invalid("percent", "give 0 to 100")),
-            BackupWork::Backup { proof: Some(proof), .. } | BackupWork::Prove { proof, .. } => check_proof(proof)?,
-            BackupWork::Backup { proof: None, .. }
+            BackupWork::Backup { restore_test: Some(settings), .. } | BackupWork::RestoreTest { settings, .. } => {
+                check_restore_test(settings)?
+            }
+            BackupWork::Backup { restore_test: None, .. }
             | BackupWork::Prune
             | BackupWork::PruneNow
             | BackupWork::Verify { .. } => {}
         }
 
         let only_reads = match work {
-            BackupWork::Prove { .. } => true,
+            BackupWork::RestoreTest { .. } => true,
             BackupWork::Verify { .. } => self.state.level >= BACKUP_INVENTORY_SINCE,
             BackupWork::Backup { .. } | BackupWork::Prune | BackupWork::PruneNow => false,
         };
@@ -182,7 +188,7 @@ impl LogEntryApplier<'_> {
         let was_repeated =
             self.state.backups.tasks_of(failed.vm).any(|later| later.id > id && later.is_same_series(&failed));
         if failed.failure().is_none() || was_repeated {
-            return Err(Refusal::backup(format!("task {} has not failed, or was repeated already", id.0)));
+            return Err(Refusal::wrong_backup_state(format!("task {} has not failed, or was repeated already", id.0)));
         }
 
         self.writable_repository(failed.repository)?;
@@ -197,12 +203,12 @@ impl LogEntryApplier<'_> {
     /// A daemon takes a task on. A task that was interrupted too often fails instead.
     pub(super) fn claim_backup_task(&mut self, id: BackupTaskId, incarnation: Incarnation) -> ApplyResult {
         let task = self.active_backup_task(id)?;
-        let runner = Owner { node: self.proposal.by, incarnation };
-        if !self.state.is_current(runner) || self.state.backup_task_host(task) != Some(runner.node) {
-            return Err(Refusal::backup(format!("task {} is not for {runner}", id.0)));
+        let runner = Owner { node: self.proposal.proposer, incarnation };
+        if !self.state.is_current_incarnation(runner) || self.state.backup_task_host(task) != Some(runner.node) {
+            return Err(Refusal::wrong_backup_state(format!("task {} is not for {runner}", id.0)));
         }
         if let Some(blocker) = self.state.backup_task_blocker(task) {
-            return Err(Refusal::backup(blocker));
+            return Err(Refusal::wrong_backup_state(blocker));
         }
 
         // Each claim counts as an attempt, and a task is claimed again only after an interruption.
@@ -223,10 +229,10 @@ impl LogEntryApplier<'_> {
         incarnation: Incarnation,
         result: &BackupTaskResult,
     ) -> ApplyResult {
-        let runner = Owner { node: self.proposal.by, incarnation };
+        let runner = Owner { node: self.proposal.proposer, incarnation };
         // Another daemon may have claimed the task since. Only the latest claim may report a result.
         if self.active_backup_task(id)?.runner != Some(runner) {
-            return Err(Refusal::backup(format!("task {} is not claimed by {runner}", id.0)));
+            return Err(Refusal::wrong_backup_state(format!("task {} is not claimed by {runner}", id.0)));
         }
 
         let mut result = result.clone();
@@ -246,13 +252,13 @@ impl LogEntryApplier<'_> {
         self.forget_outdated_results(&task);
         self.state.backups.tasks.insert(id, task.clone());
 
-        let how = match (task.succeeded(), task.failure()) {
+        let how = match (task.succeeded_at(), task.failure()) {
             (Some(_), _) => "has succeeded".into(),
             (None, Some((_, reason))) => format!("has failed: {reason}"),
             (None, None) => "was cancelled".into(),
         };
         let subject = EventSubject { node: Some(task.node), vm: task.vm, ..EventSubject::default() };
-        self.event(subject, format!("{} {how}", self.state.describe_backup_task(&task)));
+        self.record_event(subject, format!("{} {how}", self.state.describe_backup_task(&task)));
 
         // Only a successful backup has a report. It may have extended the repository's S3 object locks.
         if let Some(report) = task.report() {
@@ -262,7 +268,7 @@ impl LogEntryApplier<'_> {
                 repository.locked_until = report.locked_until;
             }
             self.record_backup(&task)?;
-            self.queue_proof(&task, report.backup);
+            self.queue_restore_test(&task, report.backup);
         }
         Ok(ApplyOutcome::Done)
     }
@@ -271,7 +277,7 @@ impl LogEntryApplier<'_> {
     /// work for the same VM, repository and job.
     fn forget_outdated_results(&mut self, latest: &BackupTask) {
         let is_outdated = |old: &&BackupTask| {
-            let is_last_success = old.succeeded().is_some() && latest.succeeded().is_none();
+            let is_last_success = old.succeeded_at().is_some() && latest.succeeded_at().is_none();
             old.ended.is_some() && old.is_same_series(latest) && !is_last_success
         };
         let outdated: Vec<_> = self.state.backups.tasks_of(latest.vm).filter(is_outdated).map(|old| old.id).collect();
@@ -279,15 +285,15 @@ impl LogEntryApplier<'_> {
     }
 
     /// Queues the restore test of a new backup. It replaces the test of an older one that has not begun.
-    fn queue_proof(&mut self, task: &BackupTask, backup: u64) {
-        let BackupWork::Backup { proof: Some(proof), .. } = &task.work else { return };
+    fn queue_restore_test(&mut self, task: &BackupTask, backup: u64) {
+        let BackupWork::Backup { restore_test: Some(proof), .. } = &task.work else { return };
         let has_disks = task.vm.and_then(|vm| self.state.vms.get(&vm)).is_some_and(|vm| !vm.spec.disks.is_empty());
         if !has_disks && task.job.is_some() {
             return;
         }
 
         let is_waiting_test_of_job = |other: &&BackupTask| {
-            let is_proof = matches!(other.work, BackupWork::Prove { .. });
+            let is_proof = matches!(other.work, BackupWork::RestoreTest { .. });
             is_proof && other.job.is_some() && other.job == task.job && is_unclaimed(other)
         };
         let waiting = self.state.backups.tasks_of(task.vm).find(is_waiting_test_of_job).map(|other| other.id);
@@ -296,7 +302,7 @@ impl LogEntryApplier<'_> {
         }
 
         if self.reserve_backup_tasks(1).is_ok() {
-            let work = BackupWork::Prove { backup, proof: proof.clone() };
+            let work = BackupWork::RestoreTest { backup, settings: proof.clone() };
             self.insert_backup_task(task.repository, task.vm, task.job, work);
         }
     }
@@ -307,7 +313,11 @@ impl LogEntryApplier<'_> {
 
     fn active_backup_task(&self, id: BackupTaskId) -> Result<&BackupTask, Refusal> {
         let task = self.backup_task(id)?;
-        if task.ended.is_some() { Err(Refusal::backup(format!("task {} has already ended", id.0))) } else { Ok(task) }
+        if task.ended.is_some() {
+            Err(Refusal::wrong_backup_state(format!("task {} has already ended", id.0)))
+        } else {
+            Ok(task)
+        }
     }
 
     /// Makes room for more tasks, by forgetting the oldest results.
@@ -317,7 +327,7 @@ impl LogEntryApplier<'_> {
         let ended = tasks.values().filter(|task| task.ended.is_some());
         let oldest: Vec<_> = ended.take(excess).map(|task| task.id).collect();
         if oldest.len() < excess {
-            return Err(Refusal::full("backup tasks", BACKUP_TASKS_MAX));
+            return Err(Refusal::limit_reached("backup tasks", BACKUP_TASKS_MAX));
         }
         self.remove_tasks_by_id(&oldest);
         Ok(())
@@ -338,8 +348,8 @@ impl LogEntryApplier<'_> {
             vm,
             job,
             work,
-            queued: self.proposal.at,
-            node: self.proposal.by,
+            queued_at: self.proposal.at,
+            node: self.proposal.proposer,
             runner: None,
             attempts: 0,
             retries: 0,

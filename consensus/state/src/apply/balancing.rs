@@ -13,7 +13,7 @@ use crate::{
 impl ClusterState {
     /// The balancing operation in progress, if any.
     #[must_use]
-    pub fn balancing(&self) -> Option<&Operation> {
+    pub fn active_balancing(&self) -> Option<&Operation> {
         self.active_operations().find(|operation| operation.kind == OperationKind::Balance)
     }
 }
@@ -21,27 +21,27 @@ impl ClusterState {
 impl LogEntryApplier<'_> {
     /// Asking again while one is in progress returns that one.
     pub(super) fn begin_balance(&mut self) -> ApplyResult {
-        let op = self.state.balancing().map_or(self.proposal.id, |running| running.id);
+        let op = self.state.active_balancing().map_or(self.proposal.id, |running| running.id);
         if !self.state.operations.contains_key(&op) {
             self.reserve_operation_slot()?;
             self.insert_operation(OperationKind::Balance, Some(self.proposal.at));
-            self.event(EventSubject::operation(op), "balancing the hosts");
+            self.record_event(EventSubject::operation(op), "balancing the hosts");
         }
-        Ok(ApplyOutcome::Accepted(op))
+        Ok(ApplyOutcome::OperationAccepted(op))
     }
 
     /// Migrations that it has started continue.
     pub(super) fn end_balance(&mut self, op: OpId, result: OperationResult) -> ApplyResult {
-        if self.state.balancing().is_none_or(|running| running.id != op) {
-            return Err(Refusal::Ended(op));
+        if self.state.active_balancing().is_none_or(|running| running.id != op) {
+            return Err(Refusal::OperationEnded(op));
         }
 
-        let how = if result.is_done() { "has finished" } else { "was cancelled" };
-        if !result.is_done() {
+        let how = if result.is_success() { "has finished" } else { "was cancelled" };
+        if !result.is_success() {
             self.mark_cancelled(op);
         }
         self.end_operation(op, result);
-        self.event(EventSubject::operation(op), format!("balancing {how}"));
+        self.record_event(EventSubject::operation(op), format!("balancing {how}"));
         Ok(ApplyOutcome::Done)
     }
 }

@@ -73,7 +73,7 @@ impl ClusterState {
     pub(crate) fn vms_changed_since(&self, earlier: &Baseline) -> BTreeSet<VmId> {
         let mut vms: BTreeSet<VmId> = self.vms.changed_since(&earlier.vms).map(|(id, _)| id).collect();
         for (_, versions) in self.volumes_changed_since(earlier) {
-            vms.extend(versions.into_iter().flatten().filter_map(|volume| volume.user));
+            vms.extend(versions.into_iter().flatten().filter_map(|volume| volume.attached_vm));
         }
         if self.hosts_changed_since(earlier) {
             vms.extend(self.vms.keys());
@@ -109,9 +109,9 @@ impl ClusterState {
                 OperationKind::Migrate { vm, .. } => {
                     vms.insert(vm);
                 }
-                OperationKind::MoveVolume { volume, .. } | OperationKind::Rebuild { volume, .. } => {
+                OperationKind::MigrateVolume { volume, .. } | OperationKind::Rebuild { volume, .. } => {
                     volumes.insert(volume);
-                    vms.extend(self.volumes.get(&volume).and_then(|volume| volume.user));
+                    vms.extend(self.volumes.get(&volume).and_then(|volume| volume.attached_vm));
                 }
                 OperationKind::Drain { .. } | OperationKind::Balance => {}
             }
@@ -123,7 +123,7 @@ impl ClusterState {
         }
         for volume in self.volumes.find(VolumeTerm::Migrating) {
             volumes.insert(volume.id);
-            vms.extend(volume.user);
+            vms.extend(volume.attached_vm);
         }
         AffectedObjects { vms, volumes }
     }

@@ -59,8 +59,16 @@ impl LogEntryApplier<'_> {
         );
         let nodes = nodes.clone();
         let kinds = kinds.clone();
-        self.state.chaos.allow(FaultInjectionPermission { id, operator, since, until, nodes, kinds, left: count })?;
-        self.event(EventSubject::default(), text);
+        self.state.chaos.allow(FaultInjectionPermission {
+            id,
+            operator,
+            since,
+            until,
+            nodes,
+            kinds,
+            faults_left: count,
+        })?;
+        self.record_event(EventSubject::default(), text);
         Ok(ApplyOutcome::Done)
     }
 
@@ -80,12 +88,12 @@ impl LogEntryApplier<'_> {
         };
 
         let id = self.proposal.id;
-        let node = self.proposal.by;
+        let node = self.proposal.proposer;
         let since = self.proposal.at;
         let until = since.saturating_add(ms);
         // The operator is the one who gave the permission.
         let fault = InjectedFault { id, node, kind, vm, since, until, operator: String::new(), aborted: false };
-        let begun = self.state.chaos.begin(permission, self.rules.one_fault, fault)?;
+        let begun = self.state.chaos.begin(permission, self.safety_checks.one_fault_at_a_time, fault)?;
 
         let description = begun.describe();
         let operator = begun.operator.clone();
@@ -94,13 +102,13 @@ impl LogEntryApplier<'_> {
             Some(name) => format!("VM {name} is killed by fault injection on {node_name} ({operator})"),
             None => format!("{node_name} is {description}"),
         };
-        self.event(EventSubject { node: Some(node), vm, ..EventSubject::default() }, text);
+        self.record_event(EventSubject { node: Some(node), vm, ..EventSubject::default() }, text);
         Ok(ApplyOutcome::Done)
     }
 
     /// An empty `failure` means that the fault was injected as planned.
     fn end_fault(&mut self, id: OpId, failure: &str) -> ApplyResult {
-        let node = self.proposal.by;
+        let node = self.proposal.proposer;
         let fault = self.state.chaos.end(id, node)?;
         let name = self.node_name(node);
         if failure.is_empty() && fault.kind == FaultKind::KillVm {
@@ -108,11 +116,11 @@ impl LogEntryApplier<'_> {
             return Ok(ApplyOutcome::Done);
         }
         let text = if failure.is_empty() {
-            format!("{name} is no longer {} due to an injected fault", fault.kind.state())
+            format!("{name} is no longer {} due to an injected fault", fault.kind.node_state_text())
         } else {
-            format!("fault injection failed, {name} was not {}: {failure}", fault.kind.state())
+            format!("fault injection failed, {name} was not {}: {failure}", fault.kind.node_state_text())
         };
-        self.event(EventSubject { node: Some(node), vm: fault.vm, ..EventSubject::default() }, text);
+        self.record_event(EventSubject { node: Some(node), vm: fault.vm, ..EventSubject::default() }, text);
         Ok(ApplyOutcome::Done)
     }
 
@@ -121,7 +129,10 @@ impl LogEntryApplier<'_> {
         let who = if operator.is_empty() { "a user" } else { operator.as_str() };
         let node = self.state.chaos.blocking_fault(self.proposal.at).map(|fault| fault.node);
         self.state.chaos.abort();
-        self.event(EventSubject { node, ..EventSubject::default() }, format!("{who} aborted all injected faults"));
+        self.record_event(
+            EventSubject { node, ..EventSubject::default() },
+            format!("{who} aborted all injected faults"),
+        );
         ApplyOutcome::Done
     }
 }

@@ -44,7 +44,7 @@ impl ClusterState {
 
     /// Records refusals like successes: a retry whose first answer was lost must not turn a "no" into a late "yes".
     pub(super) fn record_outcome(&mut self, id: OpId, applied: AppliedEntry) {
-        if self.outcome_order.len() >= ClusterLimits::at(self.level).outcomes
+        if self.outcome_order.len() >= ClusterLimits::at_level(self.level).outcomes
             && let Some(oldest) = self.outcome_order.pop_front()
         {
             self.outcomes.remove(&oldest);

@@ -25,7 +25,7 @@ impl LogEntryApplier<'_> {
     /// Attaches a volume to a stopped VM: as its boot disk if `boot` is set, otherwise as its last disk. Returns the
     /// volume's new generation, which fences any earlier writer.
     pub(super) fn attach_volume(&mut self, vm_id: VmId, id: VolumeId, expect: Generation, boot: bool) -> ApplyResult {
-        let volume = self.volume_at(id, expect)?;
+        let volume = self.volume_at_generation(id, expect)?;
         let vm = self.stopped_vm(vm_id)?;
         self.check_attachable_to(vm_id, volume)?;
         // Guests identify their disks by serial number.
@@ -47,9 +47,9 @@ impl LogEntryApplier<'_> {
         let text = format!("VM {} now has volume {}", vm.spec.name, volume.name);
 
         self.vm_mut(vm_id)?.spec = spec.assign_ports();
-        let generation = self.set_user(id, Some(vm_id));
-        self.event(EventSubject { vm: Some(vm_id), volume: Some(id), ..EventSubject::default() }, text);
-        Ok(ApplyOutcome::Owned(generation))
+        let generation = self.set_attached_vm(id, Some(vm_id));
+        self.record_event(EventSubject { vm: Some(vm_id), volume: Some(id), ..EventSubject::default() }, text);
+        Ok(ApplyOutcome::NewGeneration(generation))
     }
 
     /// Nodes of an older version would refuse more volumes than they know.
@@ -65,7 +65,7 @@ impl LogEntryApplier<'_> {
 
     /// Detaches a volume from a stopped VM, and returns the volume's new generation.
     pub(super) fn detach_volume(&mut self, vm_id: VmId, id: VolumeId, expect: Generation) -> ApplyResult {
-        let volume = self.volume_at(id, expect)?;
+        let volume = self.volume_at_generation(id, expect)?;
         let vm = self.stopped_vm(vm_id)?;
         self.check_detachable(vm, volume)?;
         // A VM without a kernel image boots from a disk, so it must keep one.
@@ -73,23 +73,23 @@ impl LogEntryApplier<'_> {
         if is_only_boot_source {
             let reason =
                 format!("VM {0} boots from it; attach another volume to {0} first, or delete {0}", vm.spec.name);
-            return Err(Refusal::volume(volume, reason));
+            return Err(Refusal::wrong_volume_state(volume, reason));
         }
         let text = format!("VM {} no longer has volume {}", vm.spec.name, volume.name);
 
         let vm = self.vm_mut(vm_id)?;
         vm.spec = vm.spec.without_device(&HotpluggableDevice::Disk(id));
-        let generation = self.set_user(id, None);
-        self.event(EventSubject { vm: Some(vm_id), volume: Some(id), ..EventSubject::default() }, text);
-        Ok(ApplyOutcome::Owned(generation))
+        let generation = self.set_attached_vm(id, None);
+        self.record_event(EventSubject { vm: Some(vm_id), volume: Some(id), ..EventSubject::default() }, text);
+        Ok(ApplyOutcome::NewGeneration(generation))
     }
 
     /// Checks that the volume is attached to the VM, is not migrating with it, and holds neither firmware nor TPM
     /// state.
     pub(super) fn check_detachable(&self, vm: &Vm, volume: &Volume) -> Result<(), Refusal> {
         let name = &vm.spec.name;
-        if volume.user != Some(vm.id) {
-            return Err(Refusal::volume(volume, format!("it is not attached to VM {name}")));
+        if volume.attached_vm != Some(vm.id) {
+            return Err(Refusal::wrong_volume_state(volume, format!("it is not attached to VM {name}")));
         }
         self.check_not_migrating_with(vm.id, volume.id)?;
         // The volume of a restore test is deleted together with its VM.
@@ -97,11 +97,11 @@ impl LogEntryApplier<'_> {
         if vm.spec.firmware() == Some(volume.id) {
             let reason =
                 format!("it stores the firmware variables of VM {name}; it is released when {name} is deleted");
-            return Err(Refusal::volume(volume, reason));
+            return Err(Refusal::wrong_volume_state(volume, reason));
         }
         if vm.spec.tpm() == Some(volume.id) {
             let reason = format!("it stores the TPM state of VM {name}; `pollux vm set {name} --tpm no` releases it");
-            return Err(Refusal::volume(volume, reason));
+            return Err(Refusal::wrong_volume_state(volume, reason));
         }
         Ok(())
     }
@@ -110,14 +110,14 @@ impl LogEntryApplier<'_> {
     pub(super) fn check_not_migrating_with(&self, vm: VmId, id: VolumeId) -> Result<(), Refusal> {
         let vm = self.vm(vm)?;
         let volume = self.volume(id)?;
-        let Some(moving) = volume.moving else { return Ok(()) };
+        let Some(moving) = volume.migration else { return Ok(()) };
         // A storage migration that runs on its own does not depend on the VM.
         if !self.is_vm_migration(moving.op) {
             return Ok(());
         }
         let name = &vm.spec.name;
         let reason = format!("operation {} is migrating it with VM {name}; cancel that, or wait for it", moving.op);
-        Err(Refusal::volume(volume, reason))
+        Err(Refusal::wrong_volume_state(volume, reason))
     }
 
     /// The VM, if it is stopped and not about to start.
@@ -152,7 +152,7 @@ impl LogEntryApplier<'_> {
         };
         // The volume is refused only if its whole in-sync set is on the node that the VM is about to leave.
         let is_on_source = |replica| self.state.node_of_replica(volume, replica) == Some(*from);
-        if !volume.set.iter().copied().all(is_on_source) {
+        if !volume.in_sync.iter().copied().all(is_on_source) {
             return Ok(());
         }
 
@@ -162,7 +162,7 @@ impl LogEntryApplier<'_> {
             "VM {vm_name} is queued to migrate to {target}, and the volume would stay behind on {source}; attach it \
              afterwards, or cancel the migration: `pollux op cancel {id}`"
         );
-        Err(Refusal::volume(volume, reason))
+        Err(Refusal::wrong_volume_state(volume, reason))
     }
 
     /// Checks that a VM may get this volume: no other VM has it, no import, export or snapshot is working on it, it is
@@ -181,13 +181,13 @@ impl LogEntryApplier<'_> {
     /// Sets the user of all volumes in the specification of `vm`: the new VM, or nobody.
     pub(super) fn assign_disks(&mut self, vm: VmId, user: Option<VmId>) {
         for id in self.disks_of(vm) {
-            self.set_user(id, user);
+            self.set_attached_vm(id, user);
         }
     }
 
     /// Attaches or detaches a volume, and returns its new generation. A detached volume keeps the tags of its VM, so
     /// that the same users have access to it.
-    pub(super) fn set_user(&mut self, id: VolumeId, user: Option<VmId>) -> Generation {
+    pub(super) fn set_attached_vm(&mut self, id: VolumeId, user: Option<VmId>) -> Generation {
         let Some(volume) = self.state.volumes.get(&id) else { return Generation::default() };
         // `user` is the VM that gets the volume, not a person. Tags decide which teams have access.
         let tags = match user {
@@ -196,7 +196,7 @@ impl LogEntryApplier<'_> {
         };
         let Some(volume) = self.state.volumes.get_mut(&id) else { return Generation::default() };
         volume.annotations = Annotations { tags, ..volume.annotations().clone() }.boxed();
-        volume.user = user;
+        volume.attached_vm = user;
         // The writer changes with the VM, so the previous one is fenced (rule 4).
         volume.bump_generation()
     }

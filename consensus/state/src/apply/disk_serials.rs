@@ -23,13 +23,13 @@ impl LogEntryApplier<'_> {
         let volume = self.volume(id)?;
         check_writable(volume)?;
         self.check_vm_stopped(volume)?;
-        if let Some(vm) = volume.user {
+        if let Some(vm) = volume.attached_vm {
             self.check_serial_free(&self.vm(vm)?.spec, volume, serial)?;
         }
 
         let text = format!("volume {} now has the serial number {serial}", volume.name);
         self.volume_mut(id)?.serial = Some(serial.into());
-        self.event(EventSubject::volume(id), text);
+        self.record_event(EventSubject::volume(id), text);
         Ok(ApplyOutcome::Done)
     }
 
@@ -50,6 +50,6 @@ impl LogEntryApplier<'_> {
              set NAME --serial SERIAL`",
             other.name, spec.name
         );
-        Err(Refusal::volume(volume, reason))
+        Err(Refusal::wrong_volume_state(volume, reason))
     }
 }

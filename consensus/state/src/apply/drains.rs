@@ -28,16 +28,16 @@ impl ClusterState {
             // The migration may still fail and bring it back.
             let is_migrating =
                 vm.display_phase().migration().is_some_and(|(_, from, to)| from.node == node || to.node == node);
-            // `without` lists the VMs that the user has exempted from the drain.
-            let may_stay = drain.is_some_and(|drain| drain.spec.without.contains(&vm.id));
-            (is_migrating || vm.has_copy_on(node) || vm.is_on(node)) && !may_stay
+            // `exempt_vms` lists the VMs that the user has exempted from the drain.
+            let may_stay = drain.is_some_and(|drain| drain.spec.exempt_vms.contains(&vm.id));
+            (is_migrating || vm.has_copy_on(node) || vm.is_located_on(node)) && !may_stay
         })
     }
 
     /// The volumes with a replica on a node whose drain takes replicas along.
     pub fn volumes_blocking_drain(&self, node: NodeId) -> impl Iterator<Item = &Volume> {
         let drain = self.nodes.get(&node).and_then(|node| node.drain.as_ref());
-        let takes_replicas = drain.is_some_and(|drain| drain.spec.replicas);
+        let takes_replicas = drain.is_some_and(|drain| drain.spec.evacuates_replicas);
         let volumes = if takes_replicas { Some(self.volumes_on(node)) } else { None };
         volumes.into_iter().flatten()
     }
@@ -49,7 +49,7 @@ impl ClusterState {
         let pair = vm.pair.as_ref()?;
         let is_drained = self.nodes.get(&pair.secondary.node).is_some_and(|node| node.drain.is_some());
         // With a reason for replacement, the leader looks for a successor, and the pair protects the VM meanwhile.
-        let is_drained_without_successor = is_drained && self.replace_reason(vm).is_none();
+        let is_drained_without_successor = is_drained && self.reason_to_replace_secondary(vm).is_none();
         if is_drained_without_successor || vm.unwanted_pair == Some(pair.op) { Some(pair.op) } else { None }
     }
 }
@@ -57,7 +57,7 @@ impl ClusterState {
 impl Vm {
     /// True if the VM runs on `node`, or is to be started there.
     #[must_use]
-    pub fn is_on(&self, node: NodeId) -> bool {
+    pub fn is_located_on(&self, node: NodeId) -> bool {
         match self.phase.owner() {
             Some(owner) => owner.node == node,
             None => self.home == node && self.desired == DesiredVmState::Running,
@@ -77,16 +77,16 @@ impl LogEntryApplier<'_> {
             }
             return Ok(ApplyOutcome::Done);
         };
-        // `over` is not a user's request: the leader reports that the deadline of that drain has passed.
-        if let Some(op) = request.over {
+        // `timed_out_op` is not a user's request: the leader reports that the deadline of that drain has passed.
+        if let Some(op) = request.timed_out_op {
             return self.time_out_drain(id, op);
         }
 
-        // `without` lists the VMs that may stay on the node.
-        if request.without.len() > DRAIN_EXEMPT_MAX {
+        // `exempt_vms` lists the VMs that may stay on the node.
+        if request.exempt_vms.len() > DRAIN_EXEMPT_MAX {
             return Err(Refusal::invalid("without", format!("at most {DRAIN_EXEMPT_MAX} VMs")));
         }
-        if request.replicas && !request.without.is_empty() {
+        if request.evacuates_replicas && !request.exempt_vms.is_empty() {
             return Err(Refusal::invalid("without", "VMs cannot stay on a node whose replicas leave"));
         }
 
@@ -98,18 +98,18 @@ impl LogEntryApplier<'_> {
 
         // Asking again while the drain is in progress continues the same operation.
         let (op, since) = match before {
-            Some(NodeDrain { op, since, .. }) if self.is_active(op) => (op, since),
+            Some(NodeDrain { op, since, .. }) if self.is_operation_active(op) => (op, since),
             Some(_) | None => (self.begin_drain(id, &name)?, self.proposal.at),
         };
         self.cordon(id);
         if let Some(node) = self.state.nodes.get_mut(&id) {
             node.drain = Some(NodeDrain { op, since, spec: request });
         }
-        self.event(EventSubject { node: Some(id), op: Some(op), ..EventSubject::default() }, text);
-        Ok(ApplyOutcome::Accepted(op))
+        self.record_event(EventSubject { node: Some(id), op: Some(op), ..EventSubject::default() }, text);
+        Ok(ApplyOutcome::OperationAccepted(op))
     }
 
-    fn is_active(&self, op: OpId) -> bool {
+    fn is_operation_active(&self, op: OpId) -> bool {
         self.state.operations.get(&op).is_some_and(|operation| operation.ended.is_none())
     }
 
@@ -134,7 +134,7 @@ impl LogEntryApplier<'_> {
         for vm in self.state.vms_involving(node) {
             let Some(pair) = &vm.pair else { continue };
             // An established pair gets a successor instead, so that the VM stays protected.
-            let gets_successor = pair.protects && self.state.level >= SUCCESSORS_SINCE;
+            let gets_successor = pair.is_protecting && self.state.level >= SUCCESSORS_SINCE;
             if pair.secondary.node == node && !gets_successor {
                 unwanted.push((vm.id, pair.op));
             }
@@ -150,21 +150,21 @@ impl LogEntryApplier<'_> {
     /// VMs may use the node again. Migrations in progress continue.
     pub(super) fn undrain(&mut self, node: NodeId, op: OpId) {
         if let Some(operation) = self.state.operations.get_mut(&op).filter(|operation| operation.ended.is_none()) {
-            operation.cancel = true;
+            operation.cancel_requested = true;
             self.end_operation(op, OperationResult::Cancelled);
         }
         if let Some(node) = self.state.nodes.get_mut(&node) {
             node.drain = None;
         }
         let text = format!("{} accepts VMs again", self.node_name(node));
-        self.event(EventSubject { node: Some(node), op: Some(op), ..EventSubject::default() }, text);
+        self.record_event(EventSubject { node: Some(node), op: Some(op), ..EventSubject::default() }, text);
     }
 
     /// The deadline has passed. Meanwhile a user may have ended the drain, or started another.
     fn time_out_drain(&mut self, node: NodeId, op: OpId) -> ApplyResult {
         let is_current_drain = self.node(node)?.drain.as_ref().is_some_and(|drain| drain.op == op);
-        if !is_current_drain || !self.is_active(op) {
-            return Err(Refusal::Ended(op));
+        if !is_current_drain || !self.is_operation_active(op) {
+            return Err(Refusal::OperationEnded(op));
         }
 
         let vms = names(self.state.vms_blocking_drain(node));
@@ -179,7 +179,7 @@ impl LogEntryApplier<'_> {
         let reason = sanitize(&reason);
         let text = format!("{} was not drained: {reason}", self.node_name(node));
         self.end_operation(op, OperationResult::Failed { reason });
-        self.event(EventSubject { node: Some(node), op: Some(op), ..EventSubject::default() }, text);
+        self.record_event(EventSubject { node: Some(node), op: Some(op), ..EventSubject::default() }, text);
         Ok(ApplyOutcome::Done)
     }
 
@@ -198,11 +198,11 @@ impl LogEntryApplier<'_> {
             if is_blocked {
                 continue;
             }
-            let staying = names(self.state.vms_involving(node).filter(|vm| vm.is_on(node)));
+            let staying = names(self.state.vms_involving(node).filter(|vm| vm.is_located_on(node)));
             let exceptions = if staying.is_empty() { String::new() } else { format!(" except for {staying}") };
             let text = format!("{} is empty{exceptions}", self.node_name(node));
-            self.end_operation(op, OperationResult::Emptied);
-            self.event(EventSubject { node: Some(node), op: Some(op), ..EventSubject::default() }, text);
+            self.end_operation(op, OperationResult::Drained);
+            self.record_event(EventSubject { node: Some(node), op: Some(op), ..EventSubject::default() }, text);
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::{
     ClusterState,
     command::{ApplyOutcome, Refusal},
     failover_history::{CompletedFailover, FailoverKind, OutageBreakdown, PendingFailover},
-    feature_level::{EXPOSURE_SINCE, FAILOVERS_SINCE, STORAGE_EXPOSURE_SINCE},
+    feature_level::{FAILOVERS_SINCE, STORAGE_UNPROTECTED_TIME_SINCE, UNPROTECTED_TIME_SINCE},
     id::VmId,
     vm::{DesiredVmState, Protection, Vm, VmOwnershipPhase, VmStopCause},
     volume::Volume,
@@ -39,8 +39,9 @@ impl ClusterState {
         let mut volumes = vm.spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume));
         volumes.find(|volume| {
             let node_of = |replica: &_| self.node_of_replica(volume, *replica);
-            let is_on_one_node = volume.replicas.keys().all(|replica| node_of(replica) == node_of(&volume.authority));
-            is_on_one_node || volume.set.iter().all(|replica| node_of(replica) == Some(owner.node))
+            let is_on_one_node =
+                volume.replicas.keys().all(|replica| node_of(replica) == node_of(&volume.authoritative_replica));
+            is_on_one_node || volume.in_sync.iter().all(|replica| node_of(replica) == Some(owner.node))
         })
     }
 
@@ -54,11 +55,11 @@ impl ClusterState {
                 outage.kind == FailoverKind::Restart && vm.home == outage.to.node
             }
             VmOwnershipPhase::Stopped { .. } => false,
-            VmOwnershipPhase::Running { .. } | VmOwnershipPhase::Moving { .. } | VmOwnershipPhase::Arriving { .. } => {
-                vm.phase.owner() == Some(outage.to)
-            }
+            VmOwnershipPhase::Running { .. }
+            | VmOwnershipPhase::Migrating { .. }
+            | VmOwnershipPhase::SwitchedOver { .. } => vm.phase.owner() == Some(outage.to),
         };
-        ongoing && self.is_current(outage.to)
+        ongoing && self.is_current_incarnation(outage.to)
     }
 }
 
@@ -70,10 +71,10 @@ impl LogEntryApplier<'_> {
         }
     }
 
-    /// The new owner has seen output from its guest. This ends the outage that began with a failover. `parts` splits
-    /// its duration into stages.
-    pub(super) fn end_outage(&mut self, id: VmId, parts: OutageBreakdown) -> ApplyResult {
-        let by = self.proposal.by;
+    /// The new owner has seen output from its guest. This ends the outage that began with a failover. `breakdown`
+    /// splits its duration into stages.
+    pub(super) fn end_outage(&mut self, id: VmId, breakdown: OutageBreakdown) -> ApplyResult {
+        let by = self.proposal.proposer;
         let at = self.proposal.at;
         let vm = self.vm(id)?;
         let is_owner = vm.phase.owner().is_some_and(|owner| owner.node == by);
@@ -84,13 +85,13 @@ impl LogEntryApplier<'_> {
 
         let name = vm.spec.name.clone();
         self.state.failovers.outages.remove(&id);
-        let text = format!("VM {name} was unavailable for {} ms: {parts}", parts.total_ms());
-        self.event(EventSubject { node: Some(by), vm: Some(id), ..EventSubject::default() }, text);
+        let text = format!("VM {name} was unavailable for {} ms: {breakdown}", breakdown.total_ms());
+        self.record_event(EventSubject { node: Some(by), vm: Some(id), ..EventSubject::default() }, text);
 
         // A graceful handover proves nothing about a real failure. Only a real failure has to be noticed, so a handover
-        // has no `noticed_ms`.
-        if parts.noticed_ms.is_some() {
-            let failover = Some(CompletedFailover { vm: name, from: outage.from, to: by, at, parts });
+        // has no `detection_ms`.
+        if breakdown.detection_ms.is_some() {
+            let failover = Some(CompletedFailover { vm: name, from: outage.from, to: by, at, breakdown });
             match outage.kind {
                 FailoverKind::Lockstep => self.state.failovers.lockstep = failover,
                 FailoverKind::Restart => self.state.failovers.restart = failover,
@@ -100,21 +101,21 @@ impl LogEntryApplier<'_> {
     }
 
     /// Updates the time that these VMs have spent unprotected.
-    pub(super) fn update_exposure(&mut self, vms: &BTreeSet<VmId>) {
+    pub(super) fn update_unprotected_time(&mut self, vms: &BTreeSet<VmId>) {
         let state = &mut *self.state;
-        if state.level < EXPOSURE_SINCE {
+        if state.level < UNPROTECTED_TIME_SINCE {
             return;
         }
         for id in vms {
             let Some(vm) = state.vms.get(id) else { continue };
             // From this level on, a VM also counts as unprotected while its volumes would prevent a restart elsewhere.
             let at_risk =
-                if state.level >= STORAGE_EXPOSURE_SINCE { state.is_unprotected(vm) } else { vm.is_at_risk() };
+                if state.level >= STORAGE_UNPROTECTED_TIME_SINCE { state.is_unprotected(vm) } else { vm.is_at_risk() };
             // A VM that is borrowed for a change counts as changed, and would be examined for ever.
-            if at_risk != vm.exposure.since.is_some()
+            if at_risk != vm.unprotected_time.since.is_some()
                 && let Some(vm) = state.vms.get_mut(id)
             {
-                vm.exposure.update(at_risk, self.proposal.at);
+                vm.unprotected_time.update(at_risk, self.proposal.at);
             }
         }
     }

@@ -31,7 +31,7 @@ impl fmt::Debug for LastFollowUps {
 impl LogEntryApplier<'_> {
     /// Handles the consequences of an accepted entry: ends what has become impossible or is finished, and starts what
     /// can run now. Doing that here spares each command from knowing what depends on it.
-    pub(super) fn follow_up(&mut self) {
+    pub(super) fn run_follow_ups(&mut self) {
         // Changes count from the beginning of the last follow-ups, not their end: one step may have changed a VM that
         // an earlier step had examined.
         let now = LastFollowUps { baseline: self.state.baseline() };
@@ -39,16 +39,16 @@ impl LogEntryApplier<'_> {
 
         // The order matters: a pair that ends takes its successor along, and the next step then fails that migration.
         self.end_pairs_without_disks(&self.state.vms_changed_since(&last));
-        self.review_successors();
-        self.review_rebuilds();
+        self.end_impossible_successions();
+        self.end_obsolete_rebuilds();
         self.end_drains();
         // Any entry may have freed a slot, or made a queued migration obsolete.
-        self.advance_queue();
+        self.advance_migration_queue();
 
         let changed = self.state.vms_changed_since(&last);
         // Statistics: failovers that can no longer complete, and the time that VMs spend unprotected.
         self.prune_outages(&changed);
-        self.update_exposure(&changed);
+        self.update_unprotected_time(&changed);
         self.limit_recycle_bin();
 
         self.state.backups.tasks.update_index();

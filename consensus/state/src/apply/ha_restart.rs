@@ -10,9 +10,9 @@
 //! first.
 //!
 //! `Leased` also binds later owners: each change of owner names the generation created by the previous one, so the new
-//! owner has read the log at least that far and knows that the VM needs a lease. `Paired` is the exception: from then
-//! on the owner needs no lease, and it must commit `Leased` again after the pair. `TakeOver` commits the secondary to
-//! one.
+//! owner has read the log at least that far and knows that the VM needs a lease. `ActivatePair` is the exception: from
+//! then on the owner needs no lease, and it must commit `Leased` again after the pair. `TakeOver` commits the secondary
+//! to one.
 
 use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 
@@ -64,47 +64,49 @@ impl LogEntryApplier<'_> {
     /// expires, and only after that may the VM be restarted elsewhere (rule 6). The guest runs, so this also ends a
     /// takeover.
     pub(super) fn commit_to_lease(&mut self, id: VmId, expect: Generation, incarnation: Incarnation) -> ApplyResult {
-        let by = self.proposal.by;
-        let vm = self.vm_at(id, expect)?;
+        let by = self.proposal.proposer;
+        let vm = self.vm_at_generation(id, expect)?;
         // `taken` records a takeover whose guest is not yet known to run. This entry ends it, even for a VM whose
         // protection was turned off meanwhile.
-        if !vm.needs_lease() && vm.taken.is_none() {
+        if !vm.needs_lease() && vm.takeover.is_none() {
             return Err(Refusal::wrong_phase(vm, "it needs no lease"));
         }
 
         let owner = match vm.phase {
             VmOwnershipPhase::Running { owner } => owner,
             // A VM that was in lockstep starts migrating without a lease, and its host may die meanwhile.
-            VmOwnershipPhase::Moving { from, .. } if self.state.level >= MIGRATION_LEASES_SINCE => from,
-            VmOwnershipPhase::Stopped { .. } | VmOwnershipPhase::Moving { .. } | VmOwnershipPhase::Arriving { .. } => {
+            VmOwnershipPhase::Migrating { from, .. } if self.state.level >= MIGRATION_LEASES_SINCE => from,
+            VmOwnershipPhase::Stopped { .. }
+            | VmOwnershipPhase::Migrating { .. }
+            | VmOwnershipPhase::SwitchedOver { .. } => {
                 return Err(Refusal::wrong_phase(vm, "only the owner of a running VM can commit to a lease"));
             }
         };
         self.check_proposed_by(vm, owner, incarnation)?;
         // After a failed takeover the secondary still owns the VM, but only the previous owner can have its guest.
-        if vm.taken.is_some_and(|taken| taken.in_vain && taken.from.node != by) {
+        if vm.takeover.is_some_and(|taken| taken.guest_never_ran && taken.previous_owner.node != by) {
             return Err(Refusal::wrong_phase(vm, "its takeover failed, and it is not running here"));
         }
 
         let vm = self.vm_mut(id)?;
-        vm.leased = vm.needs_lease();
+        vm.committed_to_lease = vm.needs_lease();
         // The previous owner may now discard the paused guest that it kept in case the takeover failed.
-        vm.taken = None;
-        Ok(ApplyOutcome::Owned(vm.generation))
+        vm.takeover = None;
+        Ok(ApplyOutcome::NewGeneration(vm.generation))
     }
 
     /// The old host no longer runs the VM and never will: another node becomes its home and starts it. `term` is the
-    /// Raft term in which the leader waited for the old owner's lease to expire. `silence` only feeds the outage
+    /// Raft term in which the leader waited for the old owner's lease to expire. `restart_delays` only feeds the outage
     /// statistics.
-    pub(super) fn restart(
+    pub(super) fn restart_elsewhere(
         &mut self,
         id: VmId,
         expect: Generation,
         to: NodeId,
         term: u64,
-        silence: MeasuredHaRestartDelays,
+        restart_delays: MeasuredHaRestartDelays,
     ) -> ApplyResult {
-        let vm = self.vm_at(id, expect)?;
+        let vm = self.vm_at_generation(id, expect)?;
         if vm.protection == Protection::None || vm.desired != DesiredVmState::Running {
             return Err(Refusal::wrong_phase(vm, "it is not set to restart elsewhere automatically"));
         }
@@ -149,18 +151,21 @@ impl LogEntryApplier<'_> {
             self.keep_vm_replicas(id);
             // Otherwise the new owner would first wait for the replicas on the failed host.
             self.evict_replicas_on(id, lost);
-            self.begin_outage(id, PendingFailover { kind: FailoverKind::Restart, from: lost, to: new_owner, silence });
+            self.begin_outage(
+                id,
+                PendingFailover { kind: FailoverKind::Restart, from: lost, to: new_owner, restart_delays },
+            );
         }
 
         let about = EventSubject { node: Some(to), vm: Some(id), op: failed_migration, ..EventSubject::default() };
-        self.event(about, format!("{why}: VM {name} is started on {target_name}"));
-        Ok(ApplyOutcome::Owned(generation))
+        self.record_event(about, format!("{why}: VM {name} is started on {target_name}"));
+        Ok(ApplyOutcome::NewGeneration(generation))
     }
 
     /// Checks that the leader's wait in `term` proves that the owner has stopped the guest.
     fn check_lease_expired(&self, vm: &Vm, term: u64) -> Result<(), Refusal> {
         // An owner that never promised to obey a lease may still run the guest behind a partition (rule 6).
-        if self.rules.await_lease && !vm.leased {
+        if self.safety_checks.require_lease_commitment && !vm.committed_to_lease {
             return Err(Refusal::wrong_phase(vm, "its owner has not committed to a lease"));
         }
         // Another leader may have renewed the lease since that term (rule 7).
@@ -177,19 +182,19 @@ impl LogEntryApplier<'_> {
         for id in self.disks_of(vm) {
             let Some(volume) = self.state.volumes.get(&id) else { continue };
             let is_on_node = |replica: &&ReplicaId| self.state.node_of_replica(volume, **replica) == Some(node);
-            let gone: Vec<ReplicaId> = volume.set.iter().filter(is_on_node).copied().collect();
+            let gone: Vec<ReplicaId> = volume.in_sync.iter().filter(is_on_node).copied().collect();
             // The set must never become empty or lose its last healthy replica: no other has every acknowledged write.
             if gone.is_empty() || !volume.can_spare(|replica| gone.contains(&replica)) {
                 continue;
             }
 
             for replica in &gone {
-                self.replica_event(id, *replica, |location, volume| {
+                self.record_replica_event(id, *replica, |location, volume| {
                     format!("the replica of volume {volume} in {location} {LEFT_SET}: its host stopped responding")
                 });
             }
             if let Some(volume) = self.state.volumes.get_mut(&id) {
-                volume.change_set(|set| set.retain(|replica| !gone.contains(replica)));
+                volume.change_in_sync_set(|set| set.retain(|replica| !gone.contains(replica)));
             }
             for replica in gone {
                 self.record_left_set(id, replica);

@@ -37,7 +37,7 @@ impl LogEntryApplier<'_> {
         self.state.check_protection(&spec, vm.protection)?;
 
         // A specification that waits for a restart gets the device, too.
-        let next = vm.next.as_deref().map(|next| next_with_device(next, device, &spec));
+        let next = vm.next_spec.as_deref().map(|next| next_with_device(next, device, &spec));
         if let Some(next) = &next {
             next.validate()?;
         }
@@ -69,7 +69,7 @@ impl LogEntryApplier<'_> {
             }
             HotpluggableDevice::Nic(nic) => {
                 // `next` holds the settings for the next start, which get the NIC as well.
-                if has_nic(&vm.spec, device) || vm.next.as_ref().is_some_and(|next| has_nic(next, device)) {
+                if has_nic(&vm.spec, device) || vm.next_spec.as_ref().is_some_and(|next| has_nic(next, device)) {
                     return Err(Refusal::invalid("nics", format!("VM {name} already has NIC {}", nic.mac)));
                 }
             }
@@ -107,7 +107,10 @@ impl LogEntryApplier<'_> {
                 self.check_detachable(vm, volume)?;
                 let name = &vm.spec.name;
                 if vm.spec.boot_disk() == Some(volume.id) {
-                    return Err(Refusal::volume(volume, format!("VM {name} boots from it; stop {name} first")));
+                    return Err(Refusal::wrong_volume_state(
+                        volume,
+                        format!("VM {name} boots from it; stop {name} first"),
+                    ));
                 }
             }
             HotpluggableDevice::Iso(volume, _) => self.check_detachable(vm, self.volume(*volume)?)?,
@@ -129,12 +132,12 @@ impl LogEntryApplier<'_> {
             && vm.spec.device_of(volume).as_ref() != Some(device)
         {
             let why = format!("it is attached to VM {} as a different device", vm.spec.name);
-            return Err(Refusal::volume(self.volume(volume)?, why));
+            return Err(Refusal::wrong_volume_state(self.volume(volume)?, why));
         }
 
         let without = vm.spec.without_device(device);
         without.validate()?;
-        let next = vm.next.as_deref().map(|next| next.without_device(device));
+        let next = vm.next_spec.as_deref().map(|next| next.without_device(device));
         let text = format!("VM {} no longer has {}", vm.spec.name, self.describe_device(device));
         self.commit_devices(id, device, without, next, text)
     }
@@ -147,13 +150,13 @@ impl LogEntryApplier<'_> {
         incarnation: Incarnation,
         device: &HotpluggableDevice,
     ) -> Result<&Vm, Refusal> {
-        let vm = self.vm_at(id, expect)?;
+        let vm = self.vm_at_generation(id, expect)?;
         let name = &vm.spec.name;
         // Unlike `phase`, this also shows a migration in lockstep. The target of a migration has the old devices.
         match vm.display_phase() {
             VmOwnershipPhase::Running { owner } => self.check_proposed_by(vm, owner, incarnation)?,
             VmOwnershipPhase::Stopped { .. } => return self.stopped_vm(id),
-            VmOwnershipPhase::Moving { .. } | VmOwnershipPhase::Arriving { .. } => {
+            VmOwnershipPhase::Migrating { .. } | VmOwnershipPhase::SwitchedOver { .. } => {
                 return Err(Refusal::wrong_phase(vm, "it is migrating; wait for that to finish"));
             }
         }
@@ -166,7 +169,7 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::wrong_phase(vm, reason));
         }
         // Until the takeover is confirmed, the previous owner may still resume its guest, which has the old devices.
-        if vm.taken.is_some() {
+        if vm.takeover.is_some() {
             let reason = "its secondary has just taken over and not yet confirmed that it runs; try again in a moment";
             return Err(Refusal::wrong_phase(vm, reason));
         }
@@ -199,15 +202,15 @@ impl LogEntryApplier<'_> {
             vm.boot_memory_mib.get_or_insert(vm.spec.memory_mib);
         }
         // `next` is kept only while it differs from the running configuration.
-        vm.next = next.filter(|next| *next != spec).map(Box::new);
+        vm.next_spec = next.filter(|next| *next != spec).map(Box::new);
         vm.spec = spec;
 
         let volume = device.volume();
         let outcome = match volume {
-            Some(volume) => ApplyOutcome::Owned(self.volume(volume)?.generation),
+            Some(volume) => ApplyOutcome::NewGeneration(self.volume(volume)?.generation),
             None => ApplyOutcome::Done,
         };
-        self.event(EventSubject { vm: Some(id), volume, ..EventSubject::default() }, text);
+        self.record_event(EventSubject { vm: Some(id), volume, ..EventSubject::default() }, text);
         Ok(outcome)
     }
 
@@ -217,7 +220,7 @@ impl LogEntryApplier<'_> {
         let reason = "its devices have changed";
         if let Some(successor) = vm.pending_successor() {
             self.end_succession(id, successor, reason);
-        } else if let Some(pair) = vm.pair.clone().filter(|pair| !pair.protects) {
+        } else if let Some(pair) = vm.pair.clone().filter(|pair| !pair.is_protecting) {
             let text = format!("VM {} will be copied again for lockstep: {reason}", vm.spec.name);
             self.drop_pair(id, &pair, text)?;
         }

@@ -21,7 +21,10 @@ use crate::{
 /// Refuses a volume of an image.
 pub(super) fn check_not_in_image(volume: &Volume) -> Result<(), Refusal> {
     let Some(image) = &volume.image else { return Ok(()) };
-    Err(Refusal::volume(volume, format!("it belongs to image {image}, and is read-only; see `pollux image --help`")))
+    Err(Refusal::wrong_volume_state(
+        volume,
+        format!("it belongs to image {image}, and is read-only; see `pollux image --help`"),
+    ))
 }
 
 impl LogEntryApplier<'_> {
@@ -51,11 +54,11 @@ impl LogEntryApplier<'_> {
     ) -> ApplyResult {
         check_name("image", name)?;
         annotations.validate()?;
-        if self.state.images.named.contains_key(name) {
+        if self.state.images.by_name.contains_key(name) {
             return Err(Refusal::NameTaken(name.into()));
         }
-        if self.state.images.named.len() >= IMAGES_MAX {
-            return Err(Refusal::full("images", IMAGES_MAX));
+        if self.state.images.by_name.len() >= IMAGES_MAX {
+            return Err(Refusal::limit_reached("images", IMAGES_MAX));
         }
 
         let template = match (vm, volumes) {
@@ -74,7 +77,7 @@ impl LogEntryApplier<'_> {
         };
         for disk in volumes {
             // An image is read-only, so its volumes must be complete and have no work in progress.
-            self.check_freezable(self.volume(disk.volume)?)?;
+            self.check_can_become_image(self.volume(disk.volume)?)?;
         }
 
         if let Some(vm) = vm {
@@ -93,8 +96,8 @@ impl LogEntryApplier<'_> {
             annotations: annotations.clone(),
             created: self.proposal.at,
         };
-        self.state.images.named.insert(name.into(), image.into());
-        self.event(EventSubject::default(), format!("image {name} was added"));
+        self.state.images.by_name.insert(name.into(), image.into());
+        self.record_event(EventSubject::default(), format!("image {name} was added"));
         Ok(ApplyOutcome::Done)
     }
 
@@ -121,7 +124,7 @@ impl LogEntryApplier<'_> {
     }
 
     /// Checks that a volume has all of its data, and that nothing will change it.
-    fn check_freezable(&self, volume: &Volume) -> Result<(), Refusal> {
+    fn check_can_become_image(&self, volume: &Volume) -> Result<(), Refusal> {
         check_writable(volume)?;
         check_complete(volume)?;
         check_restored(volume)?;
@@ -135,22 +138,25 @@ impl LogEntryApplier<'_> {
         } else {
             return Ok(());
         };
-        Err(Refusal::volume(volume, reason))
+        Err(Refusal::wrong_volume_state(volume, reason))
     }
 
     fn delete_image(&mut self, name: &str) -> ApplyResult {
-        let image = self.state.images.named.get(name).ok_or_else(|| Refusal::NoSuchImage(clip(name, NAME_MAX)))?;
+        let image = self.state.images.by_name.get(name).ok_or_else(|| Refusal::NoSuchImage(clip(name, NAME_MAX)))?;
         let volumes: BTreeSet<VolumeId> = image.volumes.iter().map(|disk| disk.volume).collect();
 
         // A cached copy is the image's data in another pool. It goes with the image, so no clone may still need it.
         let is_cached = |source: ReplicaId| {
-            self.state.images.cached.get(&source).is_some_and(|cached| volumes.contains(&cached.of))
+            self.state.images.cached.get(&source).is_some_and(|cached| volumes.contains(&cached.image_volume))
         };
         let needs_cached_copy = |clone: &&Volume| {
-            clone.replicas.values().any(|replica| !replica.is_created && replica.copies.is_some_and(is_cached))
+            clone.replicas.values().any(|replica| !replica.is_created && replica.cloned_from.is_some_and(is_cached))
         };
         if let Some(clone) = self.state.volumes.find(VolumeTerm::AwaitsClone).find(needs_cached_copy) {
-            return Err(Refusal::volume(clone, format!("it is being cloned from image {name}; try again in a moment")));
+            return Err(Refusal::wrong_volume_state(
+                clone,
+                format!("it is being cloned from image {name}; try again in a moment"),
+            ));
         }
         for id in &volumes {
             let volume = self.volume(*id)?;
@@ -163,16 +169,16 @@ impl LogEntryApplier<'_> {
         }
         // VMs in the recycle bin cannot be undeleted without their disks.
         self.purge_vms_with(&volumes);
-        self.state.images.cached.retain(|_, cached| !volumes.contains(&cached.of));
-        self.state.images.named.remove(name);
-        self.event(EventSubject::default(), format!("image {name} was deleted"));
+        self.state.images.cached.retain(|_, cached| !volumes.contains(&cached.image_volume));
+        self.state.images.by_name.remove(name);
+        self.record_event(EventSubject::default(), format!("image {name} was deleted"));
         Ok(ApplyOutcome::Done)
     }
 
     fn image_volume(&self, id: VolumeId) -> Result<&Volume, Refusal> {
         let volume = self.volume(id)?;
         if volume.image.is_none() {
-            return Err(Refusal::volume(volume, "it is not part of an image"));
+            return Err(Refusal::wrong_volume_state(volume, "it is not part of an image"));
         }
         Ok(volume)
     }
@@ -188,45 +194,51 @@ impl LogEntryApplier<'_> {
         let mut sources = Vec::new();
         for &pool in pools {
             let Some(source) = self.state.clone_source_in(image, pool) else {
-                return Err(Refusal::volume(image, format!("{} has no copy of it", self.state.pool_location(pool))));
+                return Err(Refusal::wrong_volume_state(
+                    image,
+                    format!("{} has no copy of it", self.state.pool_location(pool)),
+                ));
             };
             sources.push((pool, source));
         }
         let serial = image.serial.clone();
 
         let created = self.create_volume(name, size, pools)?;
-        let clone = self.volume_mut(self.state.last_volume)?;
+        let clone = self.volume_mut(self.state.last_volume_id)?;
         clone.serial = serial;
         for replica in clone.replicas.values_mut() {
             // The replica's node creates it as a copy of this source instead of empty.
-            replica.copies = sources.iter().find(|(pool, _)| *pool == replica.pool).map(|(_, source)| *source);
+            replica.cloned_from = sources.iter().find(|(pool, _)| *pool == replica.pool).map(|(_, source)| *source);
         }
         Ok(created)
     }
 
     /// Turns the volume `id`, which was filled with the image's data, into a cached copy in its pool.
-    fn cache_image(&mut self, of: VolumeId, id: VolumeId, expect: Generation) -> ApplyResult {
-        let image = self.image_volume(of)?;
-        let copy = self.volume_at(id, expect)?;
+    fn cache_image(&mut self, image_volume: VolumeId, id: VolumeId, expect: Generation) -> ApplyResult {
+        let image = self.image_volume(image_volume)?;
+        let copy = self.volume_at_generation(id, expect)?;
         self.check_unattached(copy)?;
-        self.check_freezable(copy)?;
+        self.check_can_become_image(copy)?;
         let is_single_full_copy = copy.replicas.len() == 1 && copy.size == image.size;
         let (replica, pool) = match copy.replicas.first_key_value() {
             Some((id, replica)) if is_single_full_copy && replica.is_healthy() => (*id, replica.pool),
             Some(_) | None => {
-                return Err(Refusal::volume(copy, "a cached image needs one healthy replica of the image's size"));
+                return Err(Refusal::wrong_volume_state(
+                    copy,
+                    "a cached image needs one healthy replica of the image's size",
+                ));
             }
         };
         if self.state.images.cached.len() >= CACHED_IMAGES_MAX {
-            return Err(Refusal::full("cached images", CACHED_IMAGES_MAX));
+            return Err(Refusal::limit_reached("cached images", CACHED_IMAGES_MAX));
         }
 
         let name = image.image.clone().unwrap_or_default();
         let location = self.state.pool_location(pool);
         // Only the volume's record goes. Its replica stays in the pool as the cached copy.
         self.state.volumes.remove(&id);
-        self.state.images.cached.insert(replica, CachedImageVolume { of, pool, filled_as: id });
-        self.event(EventSubject::default(), format!("image {name} was copied to {location}"));
+        self.state.images.cached.insert(replica, CachedImageVolume { image_volume, pool, filled_as: id });
+        self.record_event(EventSubject::default(), format!("image {name} was copied to {location}"));
         Ok(ApplyOutcome::Done)
     }
 }

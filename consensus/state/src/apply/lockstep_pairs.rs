@@ -19,7 +19,7 @@
 //!
 //! ```text
 //!   TakeOver, + 1 ---> taken ---> Leased                                              the guest runs at the secondary
-//!                        '------> GiveBack ---> Continue by the previous owner, + 1   it never ran there
+//!                        '------> HandBack ---> Continue by the previous owner, + 1   it never ran there
 //! ```
 
 use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
@@ -88,7 +88,7 @@ impl ClusterState {
     /// The first volume of such a VM without an in-sync replica on that node; the node then cannot be its secondary.
     #[must_use]
     pub fn unsynced_volume_on(&self, spec: &VmSpec, node: NodeId) -> Option<&Volume> {
-        self.volume_missing_on(spec, node, |volume, replica| volume.set.contains(&replica))
+        self.volume_missing_on(spec, node, |volume, replica| volume.in_sync.contains(&replica))
     }
 
     /// True if that node has a replica of each volume of such a VM, in sync or not.
@@ -112,7 +112,7 @@ impl ClusterState {
 
 impl LogEntryApplier<'_> {
     /// Records the requested protection. The leader sets it up, and the owner tears it down.
-    pub(super) fn protect(&mut self, id: VmId, protection: Protection, policy: LockstepPolicy) -> ApplyResult {
+    pub(super) fn set_protection(&mut self, id: VmId, protection: Protection, policy: LockstepPolicy) -> ApplyResult {
         let vm = self.vm(id)?;
         self.state.check_protection(&vm.spec, protection)?;
         check_policy_limits(policy)?;
@@ -153,10 +153,10 @@ impl LogEntryApplier<'_> {
         vm.protection = protection;
         vm.lockstep_policy = policy;
         // A new request makes the leader retry at once if it has failed to set up the protection.
-        vm.protection_asked = at;
+        vm.protection_requested_at = at;
         if protection == Protection::None {
             // An unprotected VM runs without a lease, so the owner's promise to obey one no longer holds (rule 6).
-            vm.leased = false;
+            vm.committed_to_lease = false;
         }
 
         // A secondary on the wrong node has to go. If a successor can replace it, the pair need not end for that.
@@ -174,7 +174,7 @@ impl LogEntryApplier<'_> {
                 Protection::Lockstep => format!("VM {name} will be protected by lockstep"),
                 Protection::Restart => format!("VM {name} will be restarted elsewhere if its host fails"),
             };
-            self.event(EventSubject { node: Some(home), vm: Some(id), ..EventSubject::default() }, text);
+            self.record_event(EventSubject { node: Some(home), vm: Some(id), ..EventSubject::default() }, text);
         }
         Ok(ApplyOutcome::Done)
     }
@@ -183,7 +183,7 @@ impl LogEntryApplier<'_> {
     pub(super) fn begin_pair(&mut self, id: VmId, expect: Generation, to: NodeId) -> ApplyResult {
         let op = self.proposal.id;
         let at = self.proposal.at;
-        let vm = self.vm_at(id, expect)?;
+        let vm = self.vm_at_generation(id, expect)?;
         let VmOwnershipPhase::Running { owner } = vm.phase else {
             return Err(Refusal::wrong_phase(vm, "only a running VM that is not migrating can be protected"));
         };
@@ -206,14 +206,15 @@ impl LogEntryApplier<'_> {
         let secondary = self.check_new_secondary(vm, owner, to)?;
 
         if let Some(from) = replaced {
-            return self.begin_succession(id, PairReplacementNode { op, of: PairRole::Secondary, from, to: secondary });
+            return self
+                .begin_succession(id, PairReplacementNode { op, role: PairRole::Secondary, from, to: secondary });
         }
         let name = vm.spec.name.clone();
-        // `protects` stays false until the copy is complete. Until then the secondary may not take over (rule 8).
-        let generation = self.set_pair(id, Some(LockstepPair { op, secondary, protects: false, since: at }))?;
+        // `is_protecting` stays false until the copy is complete. Until then the secondary may not take over (rule 8).
+        let generation = self.set_pair(id, Some(LockstepPair { op, secondary, is_protecting: false, since: at }))?;
         let text = format!("{} started copying VM {name} for lockstep", self.node_name(to));
-        self.event(EventSubject::vm_operation(id, to, op), text);
-        Ok(ApplyOutcome::Owned(generation))
+        self.record_event(EventSubject::vm_operation(id, to, op), text);
+        Ok(ApplyOutcome::NewGeneration(generation))
     }
 
     /// Refuses a VM that is changing nodes or being restored, or that no secondary could hold.
@@ -222,7 +223,7 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::wrong_phase(vm, "it is migrating, or its secondary is being replaced"));
         }
         // Until a takeover is confirmed, the guest may still return to its previous owner.
-        if vm.taken.is_some() {
+        if vm.takeover.is_some() {
             let why = "its secondary has taken over but not yet confirmed that it runs; it will be protected again \
                        after that";
             return Err(Refusal::wrong_phase(vm, why));
@@ -260,28 +261,28 @@ impl LogEntryApplier<'_> {
     /// The secondary has a complete epoch, and all output since then is held. The owner reports this, and from here on
     /// the secondary may take over (rule 8). `op` identifies the pair.
     pub(super) fn activate_pair(&mut self, id: VmId, op: OpId, expect: Generation) -> ApplyResult {
-        let by = self.proposal.by;
+        let by = self.proposal.proposer;
         let at = self.proposal.at;
-        let vm = self.vm_at(id, expect)?;
+        let vm = self.vm_at_generation(id, expect)?;
         let pair = find_pair(vm, op)?.clone();
-        if pair.protects {
+        if pair.is_protecting {
             return Err(Refusal::wrong_phase(vm, "it is protected already"));
         }
         // Only the owner knows that it holds the guest's output back.
         self.check_owner(vm, by)?;
-        if !self.state.is_current(pair.secondary) {
+        if !self.state.is_current_incarnation(pair.secondary) {
             return Err(Refusal::wrong_phase(vm, "the daemon of its secondary was restarted, and the copy is gone"));
         }
 
         let name = vm.spec.name.clone();
         let secondary = pair.secondary.node;
-        let generation = self.set_pair(id, Some(LockstepPair { protects: true, since: at, ..pair }))?;
+        let generation = self.set_pair(id, Some(LockstepPair { is_protecting: true, since: at, ..pair }))?;
         // From here on the secondary's acknowledgements replace the lease.
-        self.vm_mut(id)?.leased = false;
+        self.vm_mut(id)?.committed_to_lease = false;
 
         let text = format!("VM {name} is protected by lockstep: {} can take it over", self.node_name(secondary));
-        self.event(EventSubject::vm_operation(id, secondary, op), text);
-        Ok(ApplyOutcome::Owned(generation))
+        self.record_event(EventSubject::vm_operation(id, secondary, op), text);
+        Ok(ApplyOutcome::NewGeneration(generation))
     }
 
     /// The secondary takes over: the owner is unresponsive, or hands the VM over.
@@ -293,21 +294,21 @@ impl LogEntryApplier<'_> {
         incarnation: Incarnation,
         reason: &str,
     ) -> ApplyResult {
-        let by = self.proposal.by;
+        let by = self.proposal.proposer;
         // An owner that continues alone raises the generation, too, so only the first of the two succeeds (rule 10).
-        let vm = self.vm_at(id, expect)?;
+        let vm = self.vm_at_generation(id, expect)?;
         let pair = find_pair(vm, op)?.clone();
-        if !pair.protects {
+        if !pair.is_protecting {
             return Err(Refusal::wrong_phase(vm, "its secondary has no complete copy yet"));
         }
         let claimed = Owner { node: by, incarnation };
         if by != pair.secondary.node {
             let why = format!("its secondary is {}", self.node_name(pair.secondary.node));
-            return Err(Refusal::not_owner(vm, by, why));
+            return Err(Refusal::not_permitted(vm, by, why));
         }
         // A restarted secondary holds no epoch (rule 10).
         if claimed != pair.secondary {
-            return Err(Refusal::stale(vm, claimed, pair.secondary.incarnation));
+            return Err(Refusal::stale_incarnation(vm, claimed, pair.secondary.incarnation));
         }
         // The pair still names the old daemon after a restart, so matching the pair is not enough.
         self.check_incarnation(vm, claimed)?;
@@ -324,60 +325,60 @@ impl LogEntryApplier<'_> {
         if self.state.level >= FAILED_TAKEOVERS_SINCE {
             let vm = self.vm_mut(id)?;
             // The previous owner keeps its paused guest until the new one confirms that the guest runs. If the new
-            // owner reports that it never ran (`in_vain`), the previous one may resume it.
-            vm.taken = Some(TakeoverAwaitingLease { op, from: previous_owner, in_vain: false });
+            // owner reports that it never ran (`guest_never_ran`), the previous one may resume it.
+            vm.takeover = Some(TakeoverAwaitingLease { op, previous_owner, guest_never_ran: false });
             // The new owner is bound by a lease from this entry on, since it may fail before it can propose `Leased`.
-            vm.leased = vm.needs_lease();
+            vm.committed_to_lease = vm.needs_lease();
         }
 
-        // The rest is for statistics and the event. `silence` holds the delays that the leader measures for a restart,
-        // so it stays empty.
+        // The rest is for statistics and the event. `restart_delays` holds the delays that the leader measures for a
+        // restart, so it stays empty.
         let kind = FailoverKind::Lockstep;
-        let silence = MeasuredHaRestartDelays::default();
-        self.begin_outage(id, PendingFailover { kind, from: previous_owner.node, to: claimed, silence });
+        let restart_delays = MeasuredHaRestartDelays::default();
+        self.begin_outage(id, PendingFailover { kind, from: previous_owner.node, to: claimed, restart_delays });
         let to = self.node_name(by);
         let from = self.node_name(previous_owner.node);
         let text = format!("{to} takes VM {name} over from {from}: {}", sanitize(reason));
-        self.event(EventSubject::vm_operation(id, by, op), text);
-        Ok(ApplyOutcome::Owned(generation))
+        self.record_event(EventSubject::vm_operation(id, by, op), text);
+        Ok(ApplyOutcome::NewGeneration(generation))
     }
 
     /// The secondary took over, but the guest never ran there. Any of its incarnations may report this. It remains the
     /// owner: if the previous owner no longer has a copy, the guest boots on the secondary.
     pub(super) fn fail_takeover(&mut self, id: VmId, taken: TakeoverAwaitingLease, reason: &str) -> ApplyResult {
-        let by = self.proposal.by;
+        let by = self.proposal.proposer;
         let vm = self.vm(id)?;
         // Only the node that took over can know that the guest never ran there.
         if vm.phase.owner().is_none_or(|owner| owner.node != by) {
-            return Err(Refusal::not_owner(vm, by, "another node has taken it over"));
+            return Err(Refusal::not_permitted(vm, by, "another node has taken it over"));
         }
 
         let vm = self.vm_mut(id)?;
-        // `in_vain` permits the previous owner, `taken.from`, to resume its paused guest.
-        vm.taken = Some(TakeoverAwaitingLease { in_vain: true, ..taken });
+        // `guest_never_ran` permits the previous owner, `taken.from`, to resume its paused guest.
+        vm.takeover = Some(TakeoverAwaitingLease { guest_never_ran: true, ..taken });
         let name = vm.spec.name.clone();
         let generation = vm.generation;
 
         let secondary = self.node_name(by);
-        let previous_owner = self.node_name(taken.from.node);
+        let previous_owner = self.node_name(taken.previous_owner.node);
         let reason = sanitize(reason);
         let text = format!("{secondary} failed to take over VM {name}, and {previous_owner} may resume it: {reason}");
-        self.event(EventSubject::vm_operation(id, by, taken.op), text);
-        Ok(ApplyOutcome::Owned(generation))
+        self.record_event(EventSubject::vm_operation(id, by, taken.op), text);
+        Ok(ApplyOutcome::NewGeneration(generation))
     }
 
     /// The owner continues alone, either side aborts the initial copy, or the secondary has lost its copy.
     pub(super) fn end_pair(&mut self, id: VmId, op: OpId, expect: Generation, reason: &str) -> ApplyResult {
-        let by = self.proposal.by;
-        let vm = self.vm_at(id, expect)?;
+        let by = self.proposal.proposer;
+        let vm = self.vm_at_generation(id, expect)?;
         let pair = find_pair(vm, op)?.clone();
-        // `protects` means that the secondary's copy was complete. Before that it may simply give up. Afterwards it
-        // resigns if it has lost the copy: the pair would otherwise block a restart elsewhere if the owner is dead.
+        // `is_protecting` means that the secondary's copy was complete. Before that it may simply give up. Afterwards
+        // it resigns if it has lost the copy: the pair would otherwise block a restart elsewhere if the owner is dead.
         // Older daemons refuse a resignation, hence the level.
         let by_secondary = by == pair.secondary.node;
-        let aborts_copy = by_secondary && !pair.protects;
+        let aborts_copy = by_secondary && !pair.is_protecting;
         // Even if the owner's daemon was restarted: it may have died again before reporting the guest's state.
-        let resigns = by_secondary && pair.protects && self.state.level >= FAILED_TAKEOVERS_SINCE;
+        let resigns = by_secondary && pair.is_protecting && self.state.level >= FAILED_TAKEOVERS_SINCE;
         if !resigns && !aborts_copy {
             self.check_owner(vm, by)?;
         }
@@ -391,17 +392,17 @@ impl LogEntryApplier<'_> {
             // The owner releases no output without the secondary's acknowledgement, and after this entry none without
             // the log's confirmation. So it is bound by a lease, whether or not it has seen this entry.
             let vm = self.vm_mut(id)?;
-            vm.leased = vm.needs_lease();
+            vm.committed_to_lease = vm.needs_lease();
         }
 
-        let what = match (resigns, pair.protects) {
+        let what = match (resigns, pair.is_protecting) {
             (true, _) => "no longer has a secondary",
             (false, true) => "continues without protection",
             (false, false) => "could not be protected",
         };
         let text = format!("VM {name} {what}: {}", sanitize(reason));
-        self.event(EventSubject::vm_operation(id, by, op), text);
-        Ok(ApplyOutcome::Owned(generation))
+        self.record_event(EventSubject::vm_operation(id, by, op), text);
+        Ok(ApplyOutcome::NewGeneration(generation))
     }
 
     /// Ends those pairs of `vms` whose secondary no longer has every volume in sync: it could not run the VM.
@@ -411,7 +412,7 @@ impl LogEntryApplier<'_> {
             let Some(pair) = &vm.pair else { continue };
             let Some(volume) = self.state.unsynced_volume_on(&vm.spec, pair.secondary.node) else { continue };
 
-            let what = if pair.protects { "continues without protection" } else { "could not be protected" };
+            let what = if pair.is_protecting { "continues without protection" } else { "could not be protected" };
             let secondary = self.node_name(pair.secondary.node);
             let text =
                 format!("VM {} {what}: volume {} is no longer in sync on {secondary}", vm.spec.name, volume.name);
@@ -424,7 +425,7 @@ impl LogEntryApplier<'_> {
     /// Ends a VM's `pair` without a request from either node, and records the reason as an event.
     pub(super) fn drop_pair(&mut self, id: VmId, pair: &LockstepPair, text: String) -> Result<(), Refusal> {
         self.set_pair(id, None)?;
-        self.event(EventSubject::vm_operation(id, pair.secondary.node, pair.op), text);
+        self.record_event(EventSubject::vm_operation(id, pair.secondary.node, pair.op), text);
         Ok(())
     }
 
@@ -452,7 +453,7 @@ impl LogEntryApplier<'_> {
     pub(super) fn check_owner(&self, vm: &Vm, by: NodeId) -> Result<(), Refusal> {
         match vm.phase.owner() {
             Some(owner) if owner.node == by => self.check_incarnation(vm, owner),
-            Some(_) | None => Err(Refusal::not_owner(vm, by, "another node runs it")),
+            Some(_) | None => Err(Refusal::not_permitted(vm, by, "another node runs it")),
         }
     }
 }
@@ -466,7 +467,7 @@ fn check_policy_limits(policy: LockstepPolicy) -> Result<(), Refusal> {
         let why = format!("the output latency limit of a lockstep VM must be {min} to {max} ms, not {requested}");
         return Err(Refusal::invalid("max_latency_ms", why));
     }
-    if let Some(requested) = policy.max_held_back_percent
+    if let Some(requested) = policy.max_throttle_percent
         && !THROTTLE_PERCENT.contains(&requested)
     {
         let min = THROTTLE_PERCENT.start();

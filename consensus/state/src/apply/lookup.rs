@@ -34,7 +34,7 @@ impl Indexed for Vm {
 
     fn terms(&self) -> Vec<VmTerm> {
         let mut terms = vec![VmTerm::Name(self.spec.name.clone()), VmTerm::Home(self.home, self.spec.priority)];
-        let nics = self.spec.nics.iter().chain(self.next.iter().flat_map(|next| &next.nics));
+        let nics = self.spec.nics.iter().chain(self.next_spec.iter().flat_map(|next| &next.nics));
         terms.extend(nics.filter(|nic| !nic.disconnected).map(|nic| VmTerm::Mac(nic.mac)));
 
         if let Some((_, from, to)) = self.phase.migration() {
@@ -49,12 +49,12 @@ impl Indexed for Vm {
         if let Some(pair) = &self.pair {
             terms.push(VmTerm::Node(pair.secondary.node));
         }
-        if let Some(takeover) = self.taken {
-            terms.push(VmTerm::Node(takeover.from.node));
+        if let Some(takeover) = self.takeover {
+            terms.push(VmTerm::Node(takeover.previous_owner.node));
         }
         terms.push(VmTerm::Node(self.home));
 
-        if let VmOwnershipPhase::Moving { from, to, .. } = self.display_phase() {
+        if let VmOwnershipPhase::Migrating { from, to, .. } = self.display_phase() {
             terms.extend([from.node, to.node].map(VmTerm::Migrating));
         }
         if self.pending_successor().is_some() {
@@ -92,19 +92,19 @@ impl Indexed for Volume {
         let mut terms = vec![VolumeTerm::Name(self.name.clone())];
         for (id, replica) in &self.replicas {
             terms.extend([VolumeTerm::Replica(*id), VolumeTerm::Pool(replica.pool)]);
-            if replica.copies.is_some() && !replica.is_created {
+            if replica.cloned_from.is_some() && !replica.is_created {
                 terms.push(VolumeTerm::AwaitsClone);
             }
         }
 
         if let Some(snapshot) = &self.snapshot {
-            terms.push(VolumeTerm::SnapshotOf(snapshot.of));
+            terms.push(VolumeTerm::SnapshotOf(snapshot.source_volume));
         }
-        if self.moving.is_some() {
+        if self.migration.is_some() {
             terms.push(VolumeTerm::Migrating);
         }
-        let is_degraded = self.missing_replicas > 0
-            || self.replicas.iter().any(|(id, replica)| replica.failed.is_some() || !self.set.contains(id));
+        let is_degraded = self.missing_replica_count > 0
+            || self.replicas.iter().any(|(id, replica)| replica.failure.is_some() || !self.in_sync.contains(id));
         if is_degraded {
             terms.push(VolumeTerm::Degraded);
         }
@@ -213,7 +213,7 @@ impl ClusterState {
     /// The volumes that `op` migrates, alone or with a VM.
     pub fn migrating_volumes(&self, op: OpId) -> impl Iterator<Item = &Volume> {
         let migrating = self.volumes.find(VolumeTerm::Migrating);
-        migrating.filter(move |volume| volume.moving.is_some_and(|moving| moving.op == op))
+        migrating.filter(move |volume| volume.migration.is_some_and(|moving| moving.op == op))
     }
 
     /// The operations that have not ended.

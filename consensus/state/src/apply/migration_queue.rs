@@ -27,7 +27,7 @@ use crate::{
     operation::{Operation, OperationKind, OperationResult},
     vm::{
         DesiredVmState, PairReplacementNode, PairRole, Vm,
-        VmOwnershipPhase::{self, Arriving, Moving, Running, Stopped},
+        VmOwnershipPhase::{self, Migrating, Running, Stopped, SwitchedOver},
     },
     volume::StorageMigrationStage,
 };
@@ -80,7 +80,7 @@ impl ClusterState {
         }
         // A migration is due once its nodes have free slots. It needs the pair ended only if it cannot keep a
         // secondary.
-        self.due_migrations().iter().any(|due| due.vm == vm.id && !self.stays_protected(vm, due.to))
+        self.due_migrations().iter().any(|due| due.vm == vm.id && !self.can_migrate_protected(vm, due.to))
     }
 
     /// The queued live migrations, in order, whose nodes have free slots. A VM with a secondary keeps its slot until
@@ -93,14 +93,14 @@ impl ClusterState {
 
         for queued in self.queued_migrations() {
             // A stopped (cold) VM copies no memory and needs no slot. Others take none until their volumes are there.
-            if queued.cold || !self.volumes_arrived(queued.op) {
+            if queued.cold || !self.have_volumes_arrived(queued.op) {
                 continue;
             }
             let ends = [queued.from, queued.to];
             let is_reserved = |node: &NodeId| reserved.is_some_and(|reserved| reserved.contains(node));
             let is_full = |node: &NodeId| {
                 let starting = slots_taken.iter().filter(|taken| *taken == node).count();
-                self.migrations_at(*node) + starting >= MIGRATIONS_PER_NODE_MAX
+                self.migration_count_at(*node) + starting >= MIGRATIONS_PER_NODE_MAX
             };
             if ends.iter().any(|node| is_reserved(node) || is_full(node)) {
                 reserved.get_or_insert(ends);
@@ -120,17 +120,19 @@ impl ClusterState {
                 queued.push(QueuedMigration { op: operation.id, vm, from, to, generation, cold });
             }
         }
-        queued.sort_by_key(|queued| (self.operations.get(&queued.op).map(|operation| operation.index), queued.op));
+        queued.sort_by_key(|queued| {
+            (self.operations.get(&queued.op).map(|operation| operation.accepted_index), queued.op)
+        });
         queued
     }
 
     /// The number of migrations currently copying from or to `node`.
-    fn migrations_at(&self, node: NodeId) -> usize {
+    fn migration_count_at(&self, node: NodeId) -> usize {
         self.vms.find(VmTerm::Migrating(node)).count()
     }
 
     /// True if all volumes that migrate with `op` are complete on its target.
-    fn volumes_arrived(&self, op: OpId) -> bool {
+    fn have_volumes_arrived(&self, op: OpId) -> bool {
         self.migrating_volumes(op)
             .all(|volume| matches!(volume.migration_stage(), Some(StorageMigrationStage::VerifiedCopy { .. })))
     }
@@ -138,11 +140,13 @@ impl ClusterState {
 
 impl LogEntryApplier<'_> {
     /// Starts every due migration, and fails the obsolete ones.
-    pub(super) fn advance_queue(&mut self) {
+    pub(super) fn advance_migration_queue(&mut self) {
         // A cold migration moves a stopped VM: once its volumes are on the target, only its home changes.
         for queued in self.state.queued_migrations() {
             match self.migration_mode(queued) {
-                Ok(QueuedMigrationMode::Cold) if self.state.volumes_arrived(queued.op) => self.relocate(queued),
+                Ok(QueuedMigrationMode::Cold) if self.state.have_volumes_arrived(queued.op) => {
+                    self.finish_cold_migration(queued)
+                }
                 Ok(QueuedMigrationMode::Cold | QueuedMigrationMode::Live(..)) => {}
                 Err(reason) => self.fail_queued(queued, reason.to_string()),
             }
@@ -152,8 +156,8 @@ impl LogEntryApplier<'_> {
             // Only the owner ends a pair: if the owner is dead, the secondary has the only copy of the guest. After a
             // takeover, the previous owner may have that. A pair also takes only one successor at a time.
             let must_wait = |vm: &Vm| {
-                let must_end_pair = vm.pair.is_some() && !self.state.stays_protected(vm, due.to);
-                must_end_pair || vm.taken.is_some() || vm.successor.is_some()
+                let must_end_pair = vm.pair.is_some() && !self.state.can_migrate_protected(vm, due.to);
+                must_end_pair || vm.takeover.is_some() || vm.successor.is_some()
             };
             if self.state.vms.get(&due.vm).is_some_and(must_wait) {
                 continue;
@@ -191,7 +195,7 @@ impl LogEntryApplier<'_> {
             Running { owner } if owner.node != from => {
                 return Err(QueuedMigrationFailure::TakenOver(self.node_name(owner.node)));
             }
-            Running { .. } | Stopped { .. } | Moving { .. } | Arriving { .. } => {
+            Running { .. } | Stopped { .. } | Migrating { .. } | SwitchedOver { .. } => {
                 return Err(QueuedMigrationFailure::PhaseChanged(vm.phase.clone()));
             }
         };
@@ -199,7 +203,7 @@ impl LogEntryApplier<'_> {
         if vm.effective_desired() != DesiredVmState::Running {
             return Err(QueuedMigrationFailure::Stopping);
         }
-        if !self.state.is_current(owner) {
+        if !self.state.is_current_incarnation(owner) {
             return Err(QueuedMigrationFailure::SourceRestarted(self.node_name(from)));
         }
         Ok(QueuedMigrationMode::Live(owner, Owner { node: to, incarnation: incarnation_of(to) }))
@@ -211,24 +215,24 @@ impl LogEntryApplier<'_> {
         let Some(vm) = self.state.vms.get(&id) else { return };
         let name = vm.spec.name.clone();
         if let Some(operation) = self.state.operations.get_mut(&op) {
-            operation.begun = Some(at);
+            operation.dequeued_at = Some(at);
         }
 
         // Neither can fail for a VM that exists.
         if vm.pair.is_some() {
-            let _ = self.begin_succession(id, PairReplacementNode { op, of: PairRole::Owner, from, to });
+            let _ = self.begin_succession(id, PairReplacementNode { op, role: PairRole::Owner, from, to });
             return;
         }
-        let _ = self.enter_phase(id, Moving { op, from, to });
+        let _ = self.enter_phase(id, Migrating { op, from, to });
 
         let source = self.node_name(from.node);
         let target = self.node_name(to.node);
         let about = EventSubject::vm_operation(id, to.node, op);
-        self.event(about, format!("VM {name} is migrating from {source} to {target}"));
+        self.record_event(about, format!("VM {name} is migrating from {source} to {target}"));
     }
 
     /// Gives a stopped VM its new home, where its volumes are.
-    fn relocate(&mut self, QueuedMigration { op, vm, from, to, .. }: QueuedMigration) {
+    fn finish_cold_migration(&mut self, QueuedMigration { op, vm, from, to, .. }: QueuedMigration) {
         let at = self.proposal.at;
         let source = self.node_name(from);
         let target = self.node_name(to);
@@ -237,16 +241,16 @@ impl LogEntryApplier<'_> {
         let id = vm.id;
         let text = format!("the home of VM {} changed from {source} to {target}", vm.spec.name);
         if let Some(operation) = self.state.operations.get_mut(&op) {
-            operation.begun = Some(at);
+            operation.dequeued_at = Some(at);
         }
-        self.end_operation(op, OperationResult::Relocated);
-        self.event(EventSubject::vm_operation(id, to, op), text);
+        self.end_operation(op, OperationResult::ColdMigrated);
+        self.record_event(EventSubject::vm_operation(id, to, op), text);
     }
 
     fn fail_queued(&mut self, QueuedMigration { op, vm, to, .. }: QueuedMigration, reason: String) {
-        let name = self.state.operations.get(&op).map_or("", Operation::subject).to_string();
+        let name = self.state.operations.get(&op).map_or("", Operation::subject_name).to_string();
         let text = format!("the migration of VM {name} to {} failed: {reason}", self.node_name(to));
         self.end_operation(op, OperationResult::Failed { reason });
-        self.event(EventSubject { node: None, vm: Some(vm), op: Some(op), ..EventSubject::default() }, text);
+        self.record_event(EventSubject { node: None, vm: Some(vm), op: Some(op), ..EventSubject::default() }, text);
     }
 }

@@ -36,10 +36,10 @@ impl LogEntryApplier<'_> {
             // The user chose `from`, the replica to replace, and its new pool for this version of the replicas.
             let volume = self.volume_at_version(request.volume, request.version)?;
             if along.iter().take(index).any(|earlier| earlier.volume == request.volume) {
-                return Err(Refusal::volume(volume, "it is listed twice"));
+                return Err(Refusal::wrong_volume_state(volume, "it is listed twice"));
             }
-            if volume.user != Some(vm) {
-                return Err(Refusal::volume(volume, "it is not attached to this VM"));
+            if volume.attached_vm != Some(vm) {
+                return Err(Refusal::wrong_volume_state(volume, "it is not attached to this VM"));
             }
             self.check_migratable(volume, request.from)?;
             self.check_new_replica(volume, request.pool)?;
@@ -47,7 +47,7 @@ impl LogEntryApplier<'_> {
                 let pool = self.state.pool_location(request.pool);
                 let target = self.node_name(to);
                 let reason = format!("{pool} is not on {target}, the VM's migration target");
-                return Err(Refusal::volume(volume, reason));
+                return Err(Refusal::wrong_volume_state(volume, reason));
             }
         }
         Ok(())
@@ -58,12 +58,12 @@ impl LogEntryApplier<'_> {
         for &VolumeMigratingWithVm { volume: id, from, pool, .. } in along {
             let to = self.new_replica(id, pool)?;
             let volume = self.volume_mut(id)?;
-            volume.moving = Some(StorageMigration { op, from, to, kept: None });
+            volume.migration = Some(StorageMigration { op, from, to, verified: None });
 
             let name = volume.name.clone();
             let (source, target) = self.replica_locations(id, from, to);
             let text = format!("volume {name} is migrating from {source} to {target}, with its VM");
-            self.event(EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() }, text);
+            self.record_event(EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() }, text);
         }
         Ok(())
     }
@@ -77,7 +77,7 @@ impl LogEntryApplier<'_> {
         for (id, moving) in migrations {
             // A volume may be migrating under a separate operation. Only a negative control turns `scoped_rollback`
             // off.
-            if moving.op == op || !self.rules.scoped_rollback {
+            if moving.op == op || !self.safety_checks.scoped_rollback {
                 self.revert_volume(id, moving);
             }
         }
@@ -87,28 +87,29 @@ impl LogEntryApplier<'_> {
     /// the proposer cannot know whether the others still exist. The migration is then reversed: the volume's writer
     /// removes the new replica once the old one is in sync.
     fn revert_volume(&mut self, id: VolumeId, moving: StorageMigration) {
-        let StorageMigration { op, from, to, kept } = moving;
+        let StorageMigration { op, from, to, verified } = moving;
         let (old, new) = self.replica_locations(id, from, to);
         let Some(volume) = self.state.volumes.get_mut(&id) else { return };
-        let text = if volume.set.contains(&to) {
-            // `kept` records that both replicas were found equal. That holds only while the old one is still in sync.
-            let kept = if volume.set.contains(&from) { kept } else { None };
-            volume.moving = Some(StorageMigration { op, from: to, to: from, kept });
+        let text = if volume.in_sync.contains(&to) {
+            // `verified` records that both replicas were found equal. That holds only while the old one is still in
+            // sync.
+            let verified = if volume.in_sync.contains(&from) { verified } else { None };
+            volume.migration = Some(StorageMigration { op, from: to, to: from, verified });
             format!(
                 "volume {} stays in {old}; the replica in {new} will be removed once nothing depends on it",
                 volume.name
             )
         } else {
-            volume.moving = None;
+            volume.migration = None;
             volume.remove_replicas(|replica| replica == to);
             format!("volume {} stays in {old}; the replica in {new} was removed", volume.name)
         };
-        self.event(EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() }, text);
+        self.record_event(EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() }, text);
     }
 
     /// Keeps all replicas of the volumes that migrate with this VM, because a host may be permanently lost.
     pub(super) fn keep_vm_replicas(&mut self, vm: VmId) {
-        let of_vm = self.state.volumes.find(VolumeTerm::Migrating).filter(|volume| volume.user == Some(vm));
+        let of_vm = self.state.volumes.find(VolumeTerm::Migrating).filter(|volume| volume.attached_vm == Some(vm));
         for (id, moving) in migrations_of(of_vm) {
             if self.is_vm_migration(moving.op) {
                 self.keep_both_replicas(id, moving);
@@ -129,9 +130,9 @@ impl LogEntryApplier<'_> {
     fn keep_both_replicas(&mut self, id: VolumeId, StorageMigration { op, from, to, .. }: StorageMigration) {
         let (one, other) = self.replica_locations(id, from, to);
         let Some(volume) = self.state.volumes.get_mut(&id) else { return };
-        volume.moving = None;
+        volume.migration = None;
         let text = format!("volume {} keeps its replicas in {one} and {other}", volume.name);
-        self.event(EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() }, text);
+        self.record_event(EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() }, text);
     }
 
     /// True if the operation is a VM migration, which may include volumes.
@@ -148,5 +149,5 @@ impl LogEntryApplier<'_> {
 
 /// The storage migrations of these volumes, copied so that the caller can change the state.
 fn migrations_of<'a>(volumes: impl Iterator<Item = &'a Volume>) -> Vec<(VolumeId, StorageMigration)> {
-    volumes.filter_map(|volume| Some((volume.id, volume.moving?))).collect()
+    volumes.filter_map(|volume| Some((volume.id, volume.migration?))).collect()
 }

@@ -15,7 +15,7 @@ use crate::{
     text_sanitizing::sanitize,
     vm::{
         DesiredVmState, Vm,
-        VmOwnershipPhase::{Arriving, Moving, Running, Stopped},
+        VmOwnershipPhase::{Migrating, Running, Stopped, SwitchedOver},
     },
 };
 
@@ -49,10 +49,10 @@ impl LogEntryApplier<'_> {
         if self.state.operations.contains_key(&op) {
             // The same proposal, repeated after its outcome was forgotten. The operation's id identifies it just as
             // well.
-            return Ok(ApplyOutcome::Accepted(op));
+            return Ok(ApplyOutcome::OperationAccepted(op));
         }
 
-        let vm = self.vm_at(id, expect)?;
+        let vm = self.vm_at_generation(id, expect)?;
         let MigrationSource { node: from, cold } = migration_source(vm)?;
         if let Some(waiting) = self.state.queued_migration(id) {
             let why = format!("operation {waiting} is about to migrate it; cancel that first, or wait for it");
@@ -84,26 +84,26 @@ impl LogEntryApplier<'_> {
         // meanwhile.
         self.insert_operation(kind, None);
         self.begin_migration_volumes(op, along)?;
-        self.advance_queue();
+        self.advance_migration_queue();
 
         if self.state.operations.get(&op).is_some_and(Operation::is_queued) {
             let source = self.node_name(from);
             let target = self.node_name(to);
-            let awaited = self.migration_awaits(id, along);
+            let awaited = self.queueing_reason(id, along);
             let text = format!("the migration of VM {vm_name} from {source} to {target} is waiting for {awaited}");
-            self.event(EventSubject::vm_operation(id, to, op), text);
+            self.record_event(EventSubject::vm_operation(id, to, op), text);
         }
-        Ok(ApplyOutcome::Accepted(op))
+        Ok(ApplyOutcome::OperationAccepted(op))
     }
 
     /// The reason why a new migration stays in the queue, for its event.
-    fn migration_awaits(&self, id: VmId, along: &[VolumeMigratingWithVm]) -> &'static str {
+    fn queueing_reason(&self, id: VmId, along: &[VolumeMigratingWithVm]) -> &'static str {
         if !along.is_empty() {
             return "its volumes to be copied";
         }
         match self.state.vms.get(&id) {
             Some(vm) if vm.successor.is_some() => "its new secondary",
-            Some(vm) if vm.taken.is_some() => "its takeover to finish",
+            Some(vm) if vm.takeover.is_some() => "its takeover to finish",
             Some(_) | None => "others to finish",
         }
     }
@@ -111,7 +111,7 @@ impl LogEntryApplier<'_> {
     /// Records the time until the guest's first frame at the target. The hypervisor cannot know it any earlier.
     /// Recorded once.
     pub(super) fn record_downtime(&mut self, op: OpId, silence_ms: u32) -> ApplyResult {
-        let by = self.proposal.by;
+        let by = self.proposal.proposer;
         let Some(operation) = self.state.operations.get_mut(&op) else { return Err(Refusal::NoSuchOperation(op)) };
         let OperationKind::Migrate { to, .. } = operation.kind else {
             return Err(Refusal::invalid("op", "only a VM migration has a downtime"));
@@ -122,11 +122,11 @@ impl LogEntryApplier<'_> {
         if by != to {
             return Err(Refusal::invalid("op", "only the migration target can report the downtime"));
         }
-        if report.silence_ms.is_some() {
-            return Err(Refusal::Ended(op));
+        if report.network_downtime_ms.is_some() {
+            return Err(Refusal::OperationEnded(op));
         }
 
-        report.silence_ms = Some(silence_ms);
+        report.network_downtime_ms = Some(silence_ms);
         Ok(ApplyOutcome::Done)
     }
 
@@ -140,26 +140,26 @@ impl LogEntryApplier<'_> {
         expect: Generation,
         incarnation: Incarnation,
     ) -> ApplyResult {
-        let by = self.proposal.by;
-        let vm = self.vm_at(id, expect)?;
-        let ActiveMigration { from, to, .. } = before_switchover(vm, op)?;
+        let by = self.proposal.proposer;
+        let vm = self.vm_at_generation(id, expect)?;
+        let ActiveMigration { from, to, .. } = migration_before_switchover(vm, op)?;
         if by != to.node {
-            return Err(Refusal::not_owner(vm, by, format!("it is migrating to {}", self.node_name(to.node))));
+            return Err(Refusal::not_permitted(vm, by, format!("it is migrating to {}", self.node_name(to.node))));
         }
         // Only the incarnation that received the pages has them.
         if incarnation != to.incarnation {
-            return Err(Refusal::stale(vm, Owner { node: by, incarnation }, to.incarnation));
+            return Err(Refusal::stale_incarnation(vm, Owner { node: by, incarnation }, to.incarnation));
         }
         // That incarnation must also be the current one: the entry may arrive after its daemon has restarted.
         self.check_incarnation(vm, to)?;
 
         let name = vm.spec.name.clone();
-        let generation = self.enter_phase(id, Arriving { op, from, to })?;
+        let generation = self.enter_phase(id, SwitchedOver { op, from, to })?;
         let source = self.node_name(from.node);
         let target = self.node_name(to.node);
         let about = EventSubject::vm_operation(id, to.node, op);
-        self.event(about, format!("VM {name} switches over from {source} to {target}"));
-        Ok(ApplyOutcome::Owned(generation))
+        self.record_event(about, format!("VM {name} switches over from {source} to {target}"));
+        Ok(ApplyOutcome::NewGeneration(generation))
     }
 
     /// The target reports that the guest runs. Only then may the source discard its paused copy.
@@ -170,15 +170,15 @@ impl LogEntryApplier<'_> {
         expect: Generation,
         report: &MigrationReport,
     ) -> ApplyResult {
-        let by = self.proposal.by;
-        let vm = self.vm_at(id, expect)?;
-        // A VM that migrates in lockstep has no `Arriving` phase: its successor stands for that.
+        let by = self.proposal.proposer;
+        let vm = self.vm_at_generation(id, expect)?;
+        // A VM that migrates in lockstep has no `SwitchedOver` phase: its successor stands for that.
         if vm.successor.is_some() {
             return self.complete_succession(id, op, report);
         }
-        let ActiveMigration { to, .. } = after_switchover(vm, op)?;
+        let ActiveMigration { to, .. } = migration_after_switchover(vm, op)?;
         if by != to.node {
-            return Err(Refusal::not_owner(vm, by, format!("{} owns it", self.node_name(to.node))));
+            return Err(Refusal::not_permitted(vm, by, format!("{} owns it", self.node_name(to.node))));
         }
         // If the target's daemon has restarted since, the report is about a guest that no longer runs.
         self.check_incarnation(vm, to)?;
@@ -192,28 +192,29 @@ impl LogEntryApplier<'_> {
 
         self.end_operation(op, OperationResult::Succeeded(report.clone()));
         let text = format!("VM {name} runs on {} after a pause of {} ms", self.node_name(to.node), report.pause_ms);
-        self.event(EventSubject::vm_operation(id, to.node, op), text);
-        Ok(ApplyOutcome::Owned(generation))
+        self.record_event(EventSubject::vm_operation(id, to.node, op), text);
+        Ok(ApplyOutcome::NewGeneration(generation))
     }
 
     /// The target cannot run the VM. Any incarnation of the target may report this: a later one knows that the copy
     /// died with the earlier one. Also used by a secondary after a takeover.
     pub(super) fn hand_back(&mut self, id: VmId, op: OpId, expect: Generation, reason: &str) -> ApplyResult {
-        let by = self.proposal.by;
-        let vm = self.vm_at(id, expect)?;
-        // `taken` is an unconfirmed takeover, and `op` then names its pair. `in_vain`: it was handed back already.
-        if let Some(taken) = vm.taken
+        let by = self.proposal.proposer;
+        let vm = self.vm_at_generation(id, expect)?;
+        // `taken` is an unconfirmed takeover, and `op` then names its pair. `guest_never_ran`: it was handed back
+        // already.
+        if let Some(taken) = vm.takeover
             && taken.op == op
-            && !taken.in_vain
+            && !taken.guest_never_ran
         {
             return self.fail_takeover(id, taken, reason);
         }
 
-        let migration = after_switchover(vm, op)?;
+        let migration = migration_after_switchover(vm, op)?;
         // Only the target knows that the guest never ran there. Otherwise the source would resume an outdated copy.
         if by != migration.to.node {
             let why = format!("{} owns it, and only that node can hand it back", self.node_name(migration.to.node));
-            return Err(Refusal::not_owner(vm, by, why));
+            return Err(Refusal::not_permitted(vm, by, why));
         }
 
         let source = self.node_name(migration.from.node);
@@ -225,15 +226,15 @@ impl LogEntryApplier<'_> {
     /// Ends a migration before its switchover, so that the source keeps the VM. After the switchover it is refused,
     /// since the guest may already run on the target.
     pub(super) fn abort_migration(&mut self, id: VmId, op: OpId, expect: Generation, reason: &str) -> ApplyResult {
-        let by = self.proposal.by;
-        let vm = self.vm_at(id, expect)?;
-        let migration = before_switchover(vm, op)?;
+        let by = self.proposal.proposer;
+        let vm = self.vm_at_generation(id, expect)?;
+        let migration = migration_before_switchover(vm, op)?;
         if by != migration.from.node && by != migration.to.node {
-            return Err(Refusal::not_owner(vm, by, "only the source or the target can abort a migration"));
+            return Err(Refusal::not_permitted(vm, by, "only the source or the target can abort a migration"));
         }
 
         // A user's cancellation only sets this flag. The source sees it and proposes the abort.
-        let cancelled = self.state.operations.get(&op).is_some_and(|operation| operation.cancel);
+        let cancelled = self.state.operations.get(&op).is_some_and(|operation| operation.cancel_requested);
         let source = self.node_name(migration.from.node);
         let target = self.node_name(migration.to.node);
         let vm_name = &vm.spec.name;
@@ -251,8 +252,8 @@ impl LogEntryApplier<'_> {
     /// source becomes the owner again. This needs a person, because the log cannot know whether the guest runs on the
     /// unresponsive target.
     pub(super) fn take_back(&mut self, id: VmId, expect: Generation, operator: &str) -> ApplyResult {
-        let vm = self.vm_at(id, expect)?;
-        let Arriving { op, from, to } = vm.phase else {
+        let vm = self.vm_at_generation(id, expect)?;
+        let SwitchedOver { op, from, to } = vm.phase else {
             let why = "only a VM whose target stopped responding after the switchover can be taken back";
             return Err(Refusal::wrong_phase(vm, why));
         };
@@ -280,8 +281,8 @@ impl LogEntryApplier<'_> {
     ) -> ApplyResult {
         let generation = self.enter_phase(id, Running { owner: from })?;
         self.end_operation(op, result);
-        self.event(EventSubject::vm_operation(id, from.node, op), text);
-        Ok(ApplyOutcome::Owned(generation))
+        self.record_event(EventSubject::vm_operation(id, from.node, op), text);
+        Ok(ApplyOutcome::NewGeneration(generation))
     }
 }
 
@@ -297,33 +298,33 @@ fn migration_source(vm: &Vm) -> Result<MigrationSource, Refusal> {
         (Stopped { .. }, DesiredVmState::Running) => {
             Err(Refusal::wrong_phase(vm, "it is being started; wait until it runs, or stop it first"))
         }
-        (Moving { .. } | Arriving { .. }, _) => {
+        (Migrating { .. } | SwitchedOver { .. }, _) => {
             Err(Refusal::wrong_phase(vm, "it is migrating; wait for that to finish, or cancel it"))
         }
     }
 }
 
 /// The migration `op` of this VM, if it has not switched over.
-fn before_switchover(vm: &Vm, op: OpId) -> Result<ActiveMigration, Refusal> {
+fn migration_before_switchover(vm: &Vm, op: OpId) -> Result<ActiveMigration, Refusal> {
     match vm.phase {
-        Moving { op: running, from, to } if running == op => Ok(ActiveMigration { op, from, to }),
-        Arriving { op: running, .. } if running == op => {
+        Migrating { op: running, from, to } if running == op => Ok(ActiveMigration { op, from, to }),
+        SwitchedOver { op: running, .. } if running == op => {
             Err(Refusal::wrong_phase(vm, "its switchover was committed first"))
         }
-        Stopped { .. } | Running { .. } | Moving { .. } | Arriving { .. } => {
+        Stopped { .. } | Running { .. } | Migrating { .. } | SwitchedOver { .. } => {
             Err(Refusal::wrong_phase(vm, no_such_migration(op)))
         }
     }
 }
 
 /// The migration `op` of this VM, if it has switched over and not ended.
-fn after_switchover(vm: &Vm, op: OpId) -> Result<ActiveMigration, Refusal> {
+fn migration_after_switchover(vm: &Vm, op: OpId) -> Result<ActiveMigration, Refusal> {
     match vm.phase {
-        Arriving { op: running, from, to } if running == op => Ok(ActiveMigration { op, from, to }),
-        Moving { op: running, .. } if running == op => {
+        SwitchedOver { op: running, from, to } if running == op => Ok(ActiveMigration { op, from, to }),
+        Migrating { op: running, .. } if running == op => {
             Err(Refusal::wrong_phase(vm, "its migration has not switched over yet"))
         }
-        Stopped { .. } | Running { .. } | Moving { .. } | Arriving { .. } => {
+        Stopped { .. } | Running { .. } | Migrating { .. } | SwitchedOver { .. } => {
             Err(Refusal::wrong_phase(vm, no_such_migration(op)))
         }
     }

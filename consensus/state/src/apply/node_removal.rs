@@ -9,7 +9,7 @@ use super::{ApplyResult, EventSubject, LogEntryApplier, require_operator};
 use crate::{
     command::{ApplyOutcome, Refusal},
     id::{Generation, Incarnation, NodeId, VmId},
-    limits::REMOVED_MAX,
+    limits::REMOVED_NODES_MAX,
     node::RemovedNode,
     operation::OperationResult,
     text_sanitizing::sanitize,
@@ -19,8 +19,8 @@ use crate::{
 impl LogEntryApplier<'_> {
     /// An operator declares the owner's host off. The responsibility is the operator's, so the log keeps the name. The
     /// VM is left stopped and without an owner. The new generation fences that host in case it returns.
-    pub(super) fn release_lost(&mut self, id: VmId, expect: Generation, operator: &str) -> ApplyResult {
-        let vm = self.vm_at(id, expect)?;
+    pub(super) fn release_from_lost_host(&mut self, id: VmId, expect: Generation, operator: &str) -> ApplyResult {
+        let vm = self.vm_at_generation(id, expect)?;
         let Some(owner) = vm.phase.owner() else {
             return Err(Refusal::wrong_phase(vm, "it has no owner: there is nothing to release"));
         };
@@ -46,8 +46,11 @@ impl LogEntryApplier<'_> {
 
         let about =
             EventSubject { node: Some(owner.node), vm: Some(id), op: failed_migration, ..EventSubject::default() };
-        self.event(about, format!("{declaration}: VM {vm_name} no longer has an owner and can be started elsewhere"));
-        Ok(ApplyOutcome::Owned(generation))
+        self.record_event(
+            about,
+            format!("{declaration}: VM {vm_name} no longer has an owner and can be started elsewhere"),
+        );
+        Ok(ApplyOutcome::NewGeneration(generation))
     }
 
     /// Removes a node. If it comes back, its ID, keys and certificates are no longer accepted. `after` is the
@@ -56,14 +59,14 @@ impl LogEntryApplier<'_> {
     pub(super) fn remove_node(&mut self, id: NodeId, after: Incarnation, new_home: NodeId, lost: bool) -> ApplyResult {
         let node = self.node(id)?;
         let name = node.name.clone();
-        let key = node.key;
+        let key = node.key_hash;
         if node.incarnation != after {
             // A daemon has started there since the operator looked.
             return Err(Refusal::IncarnationChanged { node: name, after, current: node.incarnation });
         }
         if self.state.nodes.len() == 1 {
             let why = "it is the last node; to delete the cluster, stop its daemon and delete its directory";
-            return Err(Refusal::in_use(&name, why));
+            return Err(Refusal::node_in_use(&name, why));
         }
         if new_home == id {
             let why = format!("{name} is being removed; its VMs need a home on another node");
@@ -71,10 +74,10 @@ impl LogEntryApplier<'_> {
         }
         let new_home_name = self.host(new_home)?.name.clone();
         if let Some(why) = self.state.vms.values().find_map(|vm| self.vm_removal_blocker(vm, id, lost)) {
-            return Err(Refusal::in_use(&name, why));
+            return Err(Refusal::node_in_use(&name, why));
         }
         if let Some(why) = self.storage_removal_blocker(id, lost) {
-            return Err(Refusal::in_use(&name, why));
+            return Err(Refusal::node_in_use(&name, why));
         }
 
         let rehomed_vms = self.rehome_vms(id, new_home)?;
@@ -95,7 +98,7 @@ impl LogEntryApplier<'_> {
             1 => "; one volume lost a replica with it".into(),
             many => format!("; {many} volumes lost a replica with it"),
         };
-        self.event(EventSubject::node(id), format!("{name} was removed from the cluster{moved}{degraded}"));
+        self.record_event(EventSubject::node(id), format!("{name} was removed from the cluster{moved}{degraded}"));
 
         // It may have been the last node with an older daemon.
         self.raise_level();
@@ -117,14 +120,15 @@ impl LogEntryApplier<'_> {
     }
 
     /// Keeps the name for messages, and the key so that it cannot join again. A full list forgets its oldest node.
-    fn remember_removed_node(&mut self, id: NodeId, name: &str, key: [u8; 32]) {
-        let removed = &mut self.state.removed;
-        if removed.len() >= REMOVED_MAX
+    fn remember_removed_node(&mut self, id: NodeId, name: &str, key_hash: [u8; 32]) {
+        let removed = &mut self.state.removed_nodes;
+        if removed.len() >= REMOVED_NODES_MAX
             && let Some((&oldest, _)) = removed.iter().min_by_key(|(_, node)| node.index)
         {
             removed.remove(&oldest);
         }
-        removed.insert(id, RemovedNode { name: name.into(), key, at: self.proposal.at, index: self.position.index });
+        removed
+            .insert(id, RemovedNode { name: name.into(), key_hash, at: self.proposal.at, index: self.position.index });
     }
 
     /// The reason why `vm` blocks the removal of `node`, if it does. `lost` means that an operator has declared the
@@ -146,7 +150,7 @@ impl LogEntryApplier<'_> {
             ));
         }
         // The previous owner's paused guest is needed if the takeover fails. On a lost host it is gone anyway.
-        if !lost && vm.taken.is_some_and(|taken| taken.from.node == node) {
+        if !lost && vm.takeover.is_some_and(|taken| taken.previous_owner.node == node) {
             return Some(format!(
                 "VM {name} was just taken over from it, and is not running on its secondary yet; try again in a \
                  moment"

@@ -34,7 +34,7 @@ impl LogEntryApplier<'_> {
 
         self.state.cluster = Some(cluster);
         let id = self.admit_node(name, address, key, true);
-        self.event(EventSubject::node(id), format!("the cluster was created on {name}"));
+        self.record_event(EventSubject::node(id), format!("the cluster was created on {name}"));
         Ok(ApplyOutcome::Joined(id))
     }
 
@@ -43,32 +43,33 @@ impl LogEntryApplier<'_> {
         &mut self,
         secret_hash: [u8; 32],
         node_name: &str,
-        expires: UnixMs,
+        expires_at: UnixMs,
         witness: bool,
     ) -> ApplyResult {
         check_name("node name", node_name)?;
         self.check_name_free(node_name)?;
         let now = self.proposal.at;
-        if expires <= now {
+        if expires_at <= now {
             return Err(Refusal::invalid("ttl", "the token would expire immediately; give it a longer lifetime"));
         }
         if self.state.tokens.contains_key(&secret_hash) {
-            return Err(Refusal::Token(JoinTokenRefusal::InUse));
+            return Err(Refusal::JoinToken(JoinTokenRefusal::InUse));
         }
-        let limit = ClusterLimits::at(self.state.level).tokens;
-        if self.state.tokens.values().filter(|token| token.expires > now).count() >= limit {
-            return Err(Refusal::full("join tokens", limit));
+        let limit = ClusterLimits::at_level(self.state.level).tokens;
+        if self.state.tokens.values().filter(|token| token.expires_at > now).count() >= limit {
+            return Err(Refusal::limit_reached("join tokens", limit));
         }
 
         // Expired tokens are dropped only after the checks, because a refusal must change nothing.
-        self.state.tokens.retain(|_, token| token.expires > now);
+        self.state.tokens.retain(|_, token| token.expires_at > now);
         // The token expires by the clock of this node. Older daemons would not store that.
-        let by = (self.state.level >= TOKEN_CLOCKS_SINCE).then_some(self.proposal.by);
-        let token = JoinTokenRecord { node_name: node_name.to_string(), expires, used: None, by, witness };
+        let created_by = (self.state.level >= TOKEN_CLOCKS_SINCE).then_some(self.proposal.proposer);
+        let token =
+            JoinTokenRecord { node_name: node_name.to_string(), expires_at, used_by: None, created_by, witness };
         self.state.tokens.insert(secret_hash, token);
 
         let what = if witness { "witness " } else { "" };
-        self.event(EventSubject::default(), format!("a join token was created for {what}{node_name}"));
+        self.record_event(EventSubject::default(), format!("a join token was created for {what}{node_name}"));
         Ok(ApplyOutcome::Done)
     }
 
@@ -81,25 +82,25 @@ impl LogEntryApplier<'_> {
         address: SocketAddr,
         key: [u8; 32],
     ) -> ApplyResult {
-        let token = self.state.tokens.get(secret_hash).ok_or(Refusal::Token(JoinTokenRefusal::Unknown))?;
+        let token = self.state.tokens.get(secret_hash).ok_or(Refusal::JoinToken(JoinTokenRefusal::Unknown))?;
         if token.node_name != name {
             let made_for = token.node_name.clone();
             let asked = format!("{:?}", clip(name, NAME_MAX));
-            return Err(Refusal::Token(JoinTokenRefusal::OtherName { made_for, asked }));
+            return Err(Refusal::JoinToken(JoinTokenRefusal::OtherName { made_for, asked }));
         }
-        match token.used {
+        match token.used_by {
             // The first answer may have been lost. The same node may ask again at any time.
             Some((used_by, node)) if used_by == key && !self.state.is_removed(node) => {
                 return Ok(ApplyOutcome::Joined(node));
             }
-            Some((used_by, node)) if used_by == key => return Err(Refusal::Removed(self.node_name(node))),
+            Some((used_by, node)) if used_by == key => return Err(Refusal::NodeRemoved(self.node_name(node))),
             Some((_, node)) => {
-                return Err(Refusal::Token(JoinTokenRefusal::Used { by: self.node_name(node) }));
+                return Err(Refusal::JoinToken(JoinTokenRefusal::Used { by: self.node_name(node) }));
             }
             None => {}
         }
-        if token.expires <= self.proposal.at {
-            return Err(Refusal::Token(JoinTokenRefusal::Expired));
+        if token.expires_at <= self.proposal.at {
+            return Err(Refusal::JoinToken(JoinTokenRefusal::Expired));
         }
         self.check_may_join(name, address, key)?;
 
@@ -107,14 +108,14 @@ impl LogEntryApplier<'_> {
         // `false`: a new node does not hold the CA key yet.
         let id = self.admit_node(name, address, key, false);
         if let Some(token) = self.state.tokens.get_mut(secret_hash) {
-            token.used = Some((key, id));
+            token.used_by = Some((key, id));
         }
         if let Some(node) = self.state.nodes.get_mut(&id) {
             node.witness = witness;
         }
 
         let what = if witness { " as a witness" } else { "" };
-        self.event(EventSubject::node(id), format!("{name} joined at {address}{what}"));
+        self.record_event(EventSubject::node(id), format!("{name} joined at {address}{what}"));
         Ok(ApplyOutcome::Joined(id))
     }
 
@@ -130,7 +131,7 @@ impl LogEntryApplier<'_> {
         facts: &HostCapabilities,
     ) -> ApplyResult {
         check_address(address)?;
-        let id = self.proposal.by;
+        let id = self.proposal.proposer;
         let node = self.state.nodes.get(&id).ok_or_else(|| Refusal::NoSuchNode(id.to_string()))?;
         // `after` is the incarnation that the daemon read. A late proposal of a dead process must not end a living one.
         if node.incarnation != after {
@@ -145,22 +146,22 @@ impl LogEntryApplier<'_> {
         node.incarnation = node.incarnation.next();
         node.address = address;
         // A witness never holds the CA key (rule 21).
-        node.authority = facts.authority().unwrap_or(node.authority) && !node.witness;
-        node.facts = truncate_host_info(facts);
+        node.holds_ca_key = facts.holds_ca_key().unwrap_or(node.holds_ca_key) && !node.witness;
+        node.capabilities = truncate_host_info(facts);
         let incarnation = node.incarnation;
 
         let again = if is_first_start { "" } else { " again" };
         let place = if has_moved { format!(" at {address}") } else { String::new() };
         let text = format!("the daemon of {} started{again}{place}", node.name);
-        self.event(EventSubject::node(id), text);
+        self.record_event(EventSubject::node(id), text);
 
         // The node is no longer shutting down. It may also have been the last one to be upgraded.
-        self.end_exit(id);
+        self.record_daemon_return(id);
         self.raise_level();
 
         // Only a new cluster rebuilds by default: an upgrade does not turn that on. The cluster is new if this is the
         // first start of the only node that it ever had.
-        let is_new_cluster = is_first_start && self.state.last_node == NodeId::default().next();
+        let is_new_cluster = is_first_start && self.state.last_node_id == NodeId::default().next();
         if is_new_cluster && self.state.level >= HEALING_SINCE {
             self.state.settings.rebuild = RebuildPolicy::After(REBUILD_AFTER_MS_DEFAULT);
         }
@@ -172,16 +173,16 @@ impl LogEntryApplier<'_> {
         self.check_name_free(name)?;
         check_address(address)?;
         self.check_address_free(address)?;
-        if let Some(other) = self.state.nodes.values().find(|node| node.key == key) {
+        if let Some(other) = self.state.nodes.values().find(|node| node.key_hash == key) {
             let reason = format!("{} has the same key; a new node must generate a new one", other.name);
             return Err(Refusal::invalid("key", reason));
         }
         // Identities are never reused (rule 19).
-        if let Some(removed) = self.state.removed.values().find(|removed| removed.key == key) {
-            return Err(Refusal::Removed(removed.name.clone()));
+        if let Some(removed) = self.state.removed_nodes.values().find(|removed| removed.key_hash == key) {
+            return Err(Refusal::NodeRemoved(removed.name.clone()));
         }
         if self.state.nodes.len() >= NODES_MAX {
-            return Err(Refusal::full("nodes", NODES_MAX));
+            return Err(Refusal::limit_reached("nodes", NODES_MAX));
         }
         Ok(())
     }
@@ -200,7 +201,7 @@ impl LogEntryApplier<'_> {
                 ));
             }
             // A reinstalled host has to join before its old node is removed, or the replicas in its pools are lost.
-            if !self.state.availability.down.contains(&other.id) {
+            if !self.state.recorded_availability.down.contains(&other.id) {
                 let reason = format!(
                     "{address} is the address of {name}, which is not down; give this node another. If this host was \
                      {name}, try again when `pollux node list` shows {name} as down"
@@ -218,19 +219,19 @@ impl LogEntryApplier<'_> {
         Ok(())
     }
 
-    /// Adds a member under a new ID. `authority` is true if it holds the CA key. Its incarnation stays at the default
-    /// until its daemon first starts.
-    fn admit_node(&mut self, name: &str, address: SocketAddr, key: [u8; 32], authority: bool) -> NodeId {
-        let id = self.state.last_node.next();
+    /// Adds a member under a new ID. `holds_ca_key` is true if it holds the CA key. Its incarnation stays at the
+    /// default until its daemon first starts.
+    fn admit_node(&mut self, name: &str, address: SocketAddr, key_hash: [u8; 32], holds_ca_key: bool) -> NodeId {
+        let id = self.state.last_node_id.next();
         let node = Node {
             id,
             name: name.to_string(),
             address,
-            key,
+            key_hash,
             incarnation: Incarnation::default(),
-            facts: HostCapabilities::default(),
-            joined: self.proposal.at,
-            authority,
+            capabilities: HostCapabilities::default(),
+            joined_at: self.proposal.at,
+            holds_ca_key,
             labels: BTreeSet::new(),
             drain: None,
             witness: false,
@@ -239,7 +240,7 @@ impl LogEntryApplier<'_> {
             uplinked_bridges: BTreeSet::new(),
             links: Default::default(),
         };
-        self.state.last_node = id;
+        self.state.last_node_id = id;
         self.state.nodes.insert(id, node);
         id
     }
@@ -258,7 +259,7 @@ fn truncate_host_info(facts: &HostCapabilities) -> HostCapabilities {
         memory_mib: facts.memory_mib,
         processors: facts.processors,
         bridges: facts.bridges.iter().filter(|name| name.len() <= BRIDGE_MAX).take(BRIDGES_MAX).cloned().collect(),
-        tracking_refused: fact(&facts.tracking_refused),
+        dirty_tracking_error: fact(&facts.dirty_tracking_error),
         extra: facts.extra.iter().take(EXTRA_HOST_INFO_MAX).map(|(name, value)| (fact(name), fact(value))).collect(),
     }
 }

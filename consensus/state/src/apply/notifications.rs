@@ -36,14 +36,14 @@ impl LogEntryApplier<'_> {
                 if self.state.notifications.is_unused() {
                     self.state.notifications = Notifications::default();
                 }
-                self.event(EventSubject::default(), format!("notification channel {name} was removed"));
+                self.record_event(EventSubject::default(), format!("notification channel {name} was removed"));
             }
             NotifyCommand::RecordProblems { raised, cleared } => self.record_problems(raised, cleared)?,
             NotifyCommand::RecordDelivery { name, delivered, failure } => {
                 // `delivered` is the number of the last event sent. A late report must not move it back.
                 let delivered = self.state.last_event.min(*delivered);
                 let channel = self.state.notifications.channels.get_mut(name).ok_or_else(|| no_such_channel(name))?;
-                channel.delivered = channel.delivered.max(delivered);
+                channel.last_delivered_event = channel.last_delivered_event.max(delivered);
                 channel.failure = failure.as_deref().map(|why| clip(why, FAILURE_REASON_MAX));
             }
         }
@@ -58,12 +58,17 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::NameTaken(name.into()));
         }
         if channels.len() >= CHANNELS_MAX {
-            return Err(Refusal::full("notification channels", CHANNELS_MAX));
+            return Err(Refusal::limit_reached("notification channels", CHANNELS_MAX));
         }
 
         // The channel starts after this event, so it gets nothing that happened before it existed.
-        self.event(EventSubject::default(), format!("notification channel {name} was added"));
-        let channel = NotifyChannel { target: target.clone(), secret, delivered: self.state.last_event, failure: None };
+        self.record_event(EventSubject::default(), format!("notification channel {name} was added"));
+        let channel = NotifyChannel {
+            target: target.clone(),
+            secret,
+            last_delivered_event: self.state.last_event,
+            failure: None,
+        };
         self.state.notifications.channels.insert(name.into(), channel);
         Ok(())
     }
@@ -86,7 +91,7 @@ impl LogEntryApplier<'_> {
                 Some(_) | None => &text,
             };
             let notice = Notice::ProblemCleared(key.clone());
-            self.notice(Some(notice), EventSubject::default(), &format!("resolved: {problem}"));
+            self.append_event(Some(notice), EventSubject::default(), &format!("resolved: {problem}"));
         }
 
         for (key, text) in raised {
@@ -94,7 +99,11 @@ impl LogEntryApplier<'_> {
             let open = &mut self.state.notifications.open_problems;
             if open.len() < OPEN_PROBLEMS_MAX && !open.contains_key(&key) {
                 open.insert(key.clone(), sanitize(text));
-                self.notice(Some(Notice::ProblemRaised(key)), EventSubject::default(), &format!("problem: {text}"));
+                self.append_event(
+                    Some(Notice::ProblemRaised(key)),
+                    EventSubject::default(),
+                    &format!("problem: {text}"),
+                );
             }
         }
         Ok(())

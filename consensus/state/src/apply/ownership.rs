@@ -18,11 +18,11 @@ use crate::{
 impl LogEntryApplier<'_> {
     /// The home boots the VM: it was stopped, or the guest died with an earlier incarnation of the node.
     pub(super) fn claim(&mut self, id: VmId, expect: Generation, incarnation: Incarnation) -> ApplyResult {
-        let by = self.proposal.by;
+        let by = self.proposal.proposer;
         let owner = Owner { node: by, incarnation };
-        let vm = self.vm_at(id, expect)?;
+        let vm = self.vm_at_generation(id, expect)?;
         if vm.home != by {
-            return Err(Refusal::not_owner(vm, by, format!("its home is {}", self.node_name(vm.home))));
+            return Err(Refusal::not_permitted(vm, by, format!("its home is {}", self.node_name(vm.home))));
         }
         self.check_incarnation(vm, owner)?;
         if vm.desired != DesiredVmState::Running {
@@ -58,16 +58,18 @@ impl LogEntryApplier<'_> {
     /// The node resumes the guest that it left paused, after a daemon restart or a failed takeover. It does so
     /// regardless of the desired state, since this is the only copy.
     pub(super) fn resume_guest(&mut self, id: VmId, expect: Generation, incarnation: Incarnation) -> ApplyResult {
-        let owner = Owner { node: self.proposal.by, incarnation };
-        let vm = self.vm_at(id, expect)?;
+        let owner = Owner { node: self.proposal.proposer, incarnation };
+        let vm = self.vm_at_generation(id, expect)?;
         self.check_incarnation(vm, owner)?;
         if matches!(vm.phase, VmOwnershipPhase::Stopped { .. }) {
             return Err(Refusal::wrong_phase(vm, "its guest has already stopped"));
         }
 
-        // `taken` records an unconfirmed takeover from the owner `from`, and `in_vain` says that it has failed. It is
-        // kept until the guest runs, so that the node's next incarnation knows that no other node ran it meanwhile.
-        let failed_takeover = vm.taken.filter(|taken| taken.in_vain && taken.from.node == owner.node);
+        // `taken` records an unconfirmed takeover from the owner `from`, and `guest_never_ran` says that it has failed.
+        // It is kept until the guest runs, so that the node's next incarnation knows that no other node ran it
+        // meanwhile.
+        let failed_takeover =
+            vm.takeover.filter(|taken| taken.guest_never_ran && taken.previous_owner.node == owner.node);
         let returns_from_takeover =
             failed_takeover.is_some() && vm.phase.owner().is_some_and(|current| current.node != owner.node);
         // The secondary has reported that the guest never ran there, so the previous owner may displace it (rule 17).
@@ -82,7 +84,7 @@ impl LogEntryApplier<'_> {
         let vm = self.vm_mut(id)?;
         vm.home = owner.node;
         // The change of owner has cleared `taken`, so it is put back.
-        vm.taken = failed_takeover;
+        vm.takeover = failed_takeover;
         Ok(owned)
     }
 
@@ -105,8 +107,8 @@ impl LogEntryApplier<'_> {
 
         let op = failed_migration.map(|(op, _)| op);
         let about = EventSubject { node: Some(owner.node), vm: Some(id), op, ..EventSubject::default() };
-        self.event(about, format!("VM {name} {how} on {host}"));
-        Ok(ApplyOutcome::Owned(generation))
+        self.record_event(about, format!("VM {name} {how} on {host}"));
+        Ok(ApplyOutcome::NewGeneration(generation))
     }
 
     /// Checks that `owner` may boot the VM. Returns the migration that this interrupts.
@@ -114,9 +116,9 @@ impl LogEntryApplier<'_> {
         let (holder, failed_migration) = match &vm.phase {
             VmOwnershipPhase::Stopped { .. } => return Ok(None),
             VmOwnershipPhase::Running { owner } => (*owner, None),
-            VmOwnershipPhase::Moving { op, from, .. } => (*from, Some(*op)),
+            VmOwnershipPhase::Migrating { op, from, .. } => (*from, Some(*op)),
             // After the switchover the guest may be running on the target, and booting it could run it twice.
-            VmOwnershipPhase::Arriving { to, .. } => {
+            VmOwnershipPhase::SwitchedOver { to, .. } => {
                 let target = self.node_name(to.node);
                 let why = format!(
                     "it switched over to {target}, which has not yet confirmed that it runs or handed it back; if \
@@ -129,7 +131,7 @@ impl LogEntryApplier<'_> {
         // An owned VM passes only to a later daemon of the same node: only that knows that the earlier one is gone.
         if holder.node != owner.node {
             let why = format!("it runs on {}", self.node_name(holder.node));
-            return Err(Refusal::not_owner(vm, owner.node, why));
+            return Err(Refusal::not_permitted(vm, owner.node, why));
         }
         if holder.incarnation >= owner.incarnation {
             return Err(Refusal::wrong_phase(vm, "this incarnation of the daemon owns it already"));
@@ -146,19 +148,19 @@ impl LogEntryApplier<'_> {
         incarnation: Incarnation,
         cause: &VmStopCause,
     ) -> ApplyResult {
-        let by = self.proposal.by;
+        let by = self.proposal.proposer;
         let at = self.proposal.at;
-        let vm = self.vm_at(id, expect)?;
+        let vm = self.vm_at_generation(id, expect)?;
         let (owner, failed_migration) = match &vm.phase {
             VmOwnershipPhase::Running { owner } => (*owner, None),
-            VmOwnershipPhase::Moving { op, from, .. } => (*from, Some(*op)),
+            VmOwnershipPhase::Migrating { op, from, .. } => (*from, Some(*op)),
             // The target won, and its guest may have acted: the source's older copy must not act again.
-            VmOwnershipPhase::Arriving { op, to, .. } => (*to, Some(*op)),
+            VmOwnershipPhase::SwitchedOver { op, to, .. } => (*to, Some(*op)),
             VmOwnershipPhase::Stopped { .. } => return Err(Refusal::wrong_phase(vm, "it is stopped already")),
         };
-        let side = if matches!(vm.phase, VmOwnershipPhase::Arriving { .. }) { "target" } else { "source" };
+        let side = if matches!(vm.phase, VmOwnershipPhase::SwitchedOver { .. }) { "target" } else { "source" };
         if owner.node != by {
-            return Err(Refusal::not_owner(vm, by, format!("it runs on {}", self.node_name(owner.node))));
+            return Err(Refusal::not_permitted(vm, by, format!("it runs on {}", self.node_name(owner.node))));
         }
         self.check_incarnation(vm, Owner { node: by, incarnation })?;
         let Some(cause) = sanitize_cause(cause) else {
@@ -170,11 +172,11 @@ impl LogEntryApplier<'_> {
         // The number of failed starts in a row decides the delay before the next one.
         vm.failed_starts = failed_starts(vm, &cause, at);
         // The home starts the VM again as long as its desired state is running. A reboot relies on that.
-        if vm.reboot.is_none() && stays_stopped(vm, &cause) {
+        if vm.pending_reboot.is_none() && stays_stopped(vm, &cause) {
             vm.desired = DesiredVmState::Stopped { force: false };
         }
         let vm_name = vm.spec.name.clone();
-        let restarts = vm.reboot.is_some() && vm.desired == DesiredVmState::Running;
+        let restarts = vm.pending_reboot.is_some() && vm.desired == DesiredVmState::Running;
         let generation = self.enter_phase(id, VmOwnershipPhase::Stopped { cause: cause.clone() })?;
 
         let host = self.node_name(by);
@@ -187,15 +189,15 @@ impl LogEntryApplier<'_> {
         // The trigger of the restart has its own event.
         let why =
             if restarts && cause == VmStopCause::Operator { "it is restarting".to_string() } else { cause.to_string() };
-        self.event(about, format!("VM {vm_name} stopped on {host}: {why}"));
-        Ok(ApplyOutcome::Owned(generation))
+        self.record_event(about, format!("VM {vm_name} stopped on {host}: {why}"));
+        Ok(ApplyOutcome::NewGeneration(generation))
     }
 }
 
 /// The cause as it is recorded; `None` if the proposal may not give this cause.
 fn sanitize_cause(cause: &VmStopCause) -> Option<VmStopCause> {
     match cause {
-        VmStopCause::New | VmStopCause::HostLost(_) => None,
+        VmStopCause::NeverStarted | VmStopCause::HostLost(_) => None,
         VmStopCause::GuestPowerOff | VmStopCause::Operator | VmStopCause::DaemonEnded | VmStopCause::Shutdown => {
             Some(cause.clone())
         }
@@ -214,7 +216,10 @@ fn stays_stopped(vm: &Vm, cause: &VmStopCause) -> bool {
         // The desired state is already recorded, and may have changed since: a start after the stop wins.
         VmStopCause::Operator => matches!(vm.desired, DesiredVmState::Stopped { .. }),
         // After a failure the desired state stays as it is, so that the VM is started again.
-        VmStopCause::New | VmStopCause::QemuEnded(_) | VmStopCause::StartFailed(_) | VmStopCause::HostLost(_) => false,
+        VmStopCause::NeverStarted
+        | VmStopCause::QemuEnded(_)
+        | VmStopCause::StartFailed(_)
+        | VmStopCause::HostLost(_) => false,
     }
 }
 
@@ -223,11 +228,11 @@ fn stays_stopped(vm: &Vm, cause: &VmStopCause) -> bool {
 fn failed_starts(vm: &Vm, cause: &VmStopCause, at: u64) -> u32 {
     match cause {
         // These say nothing about whether the VM can start.
-        VmStopCause::New | VmStopCause::DaemonEnded | VmStopCause::HostLost(_) => vm.failed_starts,
+        VmStopCause::NeverStarted | VmStopCause::DaemonEnded | VmStopCause::HostLost(_) => vm.failed_starts,
         VmStopCause::GuestPowerOff | VmStopCause::Operator | VmStopCause::Shutdown => 0,
         VmStopCause::StartFailed(_) => vm.failed_starts.saturating_add(1),
         // A crash after a long run begins a new series. An early one counts as another failed start.
-        VmStopCause::QemuEnded(_) if at.saturating_sub(vm.since) >= STEADY_RUN_MS => 1,
+        VmStopCause::QemuEnded(_) if at.saturating_sub(vm.phase_changed_at) >= STEADY_RUN_MS => 1,
         VmStopCause::QemuEnded(_) => vm.failed_starts.saturating_add(1),
     }
 }

@@ -4,11 +4,11 @@
 //!              BeginPair, or a due migration                   Regroup, generation + 1
 //!   protected -----------------------------> with a successor ------------------------> protected, by the new pair
 //!       ^                                           |                                     '--> Arrived, if the owner
-//!       '----------------- CallOff -----------------'                                          is new
+//!       '----------------- AbortSuccession -----------------'                                          is new
 //! ```
-//! A successor has no rights. Any change of owner or secondary discards it, so among `Regroup`, `CallOff`, `TakeOver`
-//! and `EndPair` the first to commit wins. The owner keeps the guest paused while the log has the successor for which
-//! it proposed `Regroup`, so anything that would make the log refuse that entry ends the succession instead.
+//! A successor has no rights. Any change of owner or secondary discards it, so among `Regroup`, `AbortSuccession`,
+//! `TakeOver` and `EndPair` the first to commit wins. The owner keeps the guest paused while the log has the successor
+//! for which it proposed `Regroup`, so anything that would make the log refuse that entry ends the succession instead.
 //!
 //! A new owner that cannot run the guest does not hand it back: its secondary takes over.
 
@@ -32,10 +32,13 @@ impl ClusterState {
     /// True if `vm` could migrate to `to` and keep a secondary. If `to` is its secondary, the owner must qualify for
     /// that role. A secondary's QEMU must not be older than its primary's.
     #[must_use]
-    pub fn stays_protected(&self, vm: &Vm, to: NodeId) -> bool {
+    pub fn can_migrate_protected(&self, vm: &Vm, to: NodeId) -> bool {
         let (Some(owner), Some(secondary)) = vm.owner_and_secondary() else { return false };
         // Older daemons cannot change a running pair, and a secondary whose daemon has restarted has lost its copy.
-        if self.level < SUCCESSORS_SINCE || vm.protection != Protection::Lockstep || !self.is_current(secondary) {
+        if self.level < SUCCESSORS_SINCE
+            || vm.protection != Protection::Lockstep
+            || !self.is_current_incarnation(secondary)
+        {
             return false;
         }
 
@@ -47,7 +50,7 @@ impl ClusterState {
 
         let next_secondary = if swaps { owner.node } else { secondary.node };
         let can_load = match (self.nodes.get(&next_secondary), self.nodes.get(&to)) {
-            (Some(secondary), Some(primary)) => secondary.facts.loads_state_of(&primary.facts),
+            (Some(secondary), Some(primary)) => secondary.capabilities.loads_state_of(&primary.capabilities),
             _ => false,
         };
         // Below this level the QEMU versions are ignored, since older daemons do not compare them.
@@ -56,14 +59,14 @@ impl ClusterState {
 
     /// True if migrating `vm` to `to` would copy nothing: owner and secondary swap roles.
     #[must_use]
-    pub fn swaps_roles(&self, vm: &Vm, to: NodeId) -> bool {
+    pub fn migration_swaps_roles(&self, vm: &Vm, to: NodeId) -> bool {
         let (_, secondary) = vm.owner_and_secondary();
-        secondary.is_some_and(|secondary| secondary.node == to) && self.stays_protected(vm, to)
+        secondary.is_some_and(|secondary| secondary.node == to) && self.can_migrate_protected(vm, to)
     }
 
     /// The reason why the secondary of `vm` should be replaced, if any.
     #[must_use]
-    pub fn replace_reason(&self, vm: &Vm) -> Option<ReplaceSecondaryReason> {
+    pub fn reason_to_replace_secondary(&self, vm: &Vm) -> Option<ReplaceSecondaryReason> {
         let (Some(owner), Some(secondary)) = vm.owner_and_secondary() else { return None };
         // Older daemons cannot replace the secondary of a running pair.
         if self.level < SUCCESSORS_SINCE {
@@ -109,24 +112,24 @@ impl ClusterState {
     #[must_use]
     pub fn loses_replica_on(&self, vm: &Vm, node: NodeId) -> bool {
         let mut volumes = vm.spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume));
-        volumes.any(|volume| self.is_leaving(volume, node))
+        volumes.any(|volume| self.is_replica_leaving(volume, node))
     }
 
     /// True while the old replica of a storage migration must stay: the VM's secondary has no other, and no successor
     /// yet.
     #[must_use]
     pub fn is_needed_by_secondary(&self, volume: &Volume) -> bool {
-        let Some(vm) = volume.user.and_then(|vm| self.vms.get(&vm)) else { return false };
+        let Some(vm) = volume.attached_vm.and_then(|vm| self.vms.get(&vm)) else { return false };
         let (_, Some(secondary)) = vm.owner_and_secondary() else { return false };
-        self.level >= SUCCESSORS_SINCE && self.is_leaving(volume, secondary.node)
+        self.level >= SUCCESSORS_SINCE && self.is_replica_leaving(volume, secondary.node)
     }
 
     /// True if the only in-sync replica of `volume` on `node` is the old one of an otherwise finished storage
     /// migration.
-    fn is_leaving(&self, volume: &Volume, node: NodeId) -> bool {
-        let Some(moving) = volume.moving else { return false };
-        // `kept` is set once the new replica is verified. Until then the old one, `from`, stays.
-        if moving.kept.is_none() {
+    fn is_replica_leaving(&self, volume: &Volume, node: NodeId) -> bool {
+        let Some(moving) = volume.migration else { return false };
+        // `verified` is set once the new replica is verified. Until then the old one, `from`, stays.
+        if moving.verified.is_none() {
             return false;
         }
 
@@ -134,7 +137,8 @@ impl ClusterState {
         let is_running_vm_migration = |operation: &Operation| {
             matches!(operation.kind, OperationKind::Migrate { .. }) && operation.ended.is_none()
         };
-        let in_sync_on_node = volume.set.iter().filter(|replica| self.node_of_replica(volume, **replica) == Some(node));
+        let in_sync_on_node =
+            volume.in_sync.iter().filter(|replica| self.node_of_replica(volume, **replica) == Some(node));
         in_sync_on_node.eq([&moving.from]) && !self.operations.get(&moving.op).is_some_and(is_running_vm_migration)
     }
 
@@ -142,14 +146,16 @@ impl ClusterState {
     /// successor, so a succession that cannot complete has to end (rule 25).
     fn succession_blocker(&self, vm: &Vm, successor: PairReplacementNode) -> Option<String> {
         let (Some(owner), Some(secondary)) = vm.owner_and_secondary() else { return Some("its pair has ended".into()) };
-        if self.operations.get(&successor.op).is_some_and(|operation| operation.cancel) {
+        if self.operations.get(&successor.op).is_some_and(|operation| operation.cancel_requested) {
             return Some("a user cancelled it".into());
         }
         if vm.effective_desired() != DesiredVmState::Running {
             return Some("the VM is being stopped".into());
         }
         // The pair and the succession name particular daemons, so a restart of any of the three ends it.
-        if let Some(gone) = [successor.to, owner, secondary].into_iter().find(|daemon| !self.is_current(*daemon)) {
+        if let Some(gone) =
+            [successor.to, owner, secondary].into_iter().find(|daemon| !self.is_current_incarnation(*daemon))
+        {
             return Some(format!("the daemon of {} was restarted", self.node_name(gone.node)));
         }
 
@@ -161,7 +167,7 @@ impl ClusterState {
         }
 
         let is_drained = self.nodes.get(&successor.to.node).is_some_and(|node| node.drain.is_some());
-        if is_drained && successor.of == PairRole::Secondary {
+        if is_drained && successor.role == PairRole::Secondary {
             return Some(format!("{} is being drained", self.node_name(successor.to.node)));
         }
         None
@@ -201,20 +207,20 @@ impl LogEntryApplier<'_> {
         vm.successor = Some(successor);
         let name = &vm.spec.name;
         let generation = vm.generation;
-        let text = match successor.of {
+        let text = match successor.role {
             PairRole::Owner => format!("VM {name} is migrating from {from} to {to}, in lockstep"),
             PairRole::Secondary => format!("{to} started copying VM {name}, to replace {from} as its secondary"),
         };
-        self.event(event_subject(id, successor), text);
-        Ok(ApplyOutcome::Owned(generation))
+        self.record_event(event_subject(id, successor), text);
+        Ok(ApplyOutcome::NewGeneration(generation))
     }
 
     /// The successor assumes its role. The owner proposes this while the guest is paused and both the secondary and the
     /// successor have its complete state (rule 25).
-    pub(super) fn regroup(&mut self, id: VmId, op: OpId, expect: Generation) -> ApplyResult {
-        let vm = self.vm_at(id, expect)?;
+    pub(super) fn promote_successor(&mut self, id: VmId, op: OpId, expect: Generation) -> ApplyResult {
+        let vm = self.vm_at_generation(id, expect)?;
         let successor = pending_successor(vm, op)?;
-        self.check_owner(vm, self.proposal.by)?;
+        self.check_owner(vm, self.proposal.proposer)?;
         let (Some(old_owner), Some(old_secondary)) = vm.owner_and_secondary() else {
             return Err(Refusal::wrong_phase(vm, "its pair has ended"));
         };
@@ -223,10 +229,10 @@ impl LogEntryApplier<'_> {
         let name = vm.spec.name.clone();
         let at = self.proposal.at;
         // The new pair needs no initial copy, so it protects at once. This proposal's ID identifies it.
-        let pair = LockstepPair { op: self.proposal.id, secondary, protects: true, since: at };
+        let pair = LockstepPair { op: self.proposal.id, secondary, is_protecting: true, since: at };
         let from = self.node_name(successor.from.node);
         let to = self.node_name(successor.to.node);
-        let (generation, text) = match successor.of {
+        let (generation, text) = match successor.role {
             PairRole::Owner => {
                 let generation = self.vm_mut(id)?.transfer_to(owner, pair, at);
                 // The volumes get a new writer, and their replicas must reject the old one (rule 4).
@@ -241,8 +247,8 @@ impl LogEntryApplier<'_> {
                 (generation, text)
             }
         };
-        self.event(event_subject(id, successor), text);
-        Ok(ApplyOutcome::Owned(generation))
+        self.record_event(event_subject(id, successor), text);
+        Ok(ApplyOutcome::NewGeneration(generation))
     }
 
     /// The guest runs at the successor that has become its owner. This ends the migration of a lockstep VM. Ownership
@@ -253,7 +259,7 @@ impl LogEntryApplier<'_> {
             Some(successor) if vm.has_switched_over(op) => successor,
             Some(_) | None => return Err(Refusal::wrong_phase(vm, format!("operation {op} has not switched it over"))),
         };
-        self.check_owner(vm, self.proposal.by)?;
+        self.check_owner(vm, self.proposal.proposer)?;
 
         let target = self.node_name(successor.to.node);
         let vm = self.vm_mut(id)?;
@@ -261,29 +267,29 @@ impl LogEntryApplier<'_> {
         let generation = vm.generation;
         let text = format!("VM {} runs on {target} after a pause of {} ms", vm.spec.name, report.pause_ms);
         self.end_operation(op, OperationResult::Succeeded(report.clone()));
-        self.event(event_subject(id, successor), text);
-        Ok(ApplyOutcome::Owned(generation))
+        self.record_event(event_subject(id, successor), text);
+        Ok(ApplyOutcome::NewGeneration(generation))
     }
 
     /// The owner or the successor itself calls the succession off. The pair stays as it is.
     pub(super) fn abort_succession(&mut self, id: VmId, op: OpId, expect: Generation, why: &str) -> ApplyResult {
-        let by = self.proposal.by;
-        let vm = self.vm_at(id, expect)?;
+        let by = self.proposal.proposer;
+        let vm = self.vm_at_generation(id, expect)?;
         let successor = pending_successor(vm, op)?;
         let generation = vm.generation;
         if by != successor.to.node {
             self.check_owner(vm, by)?;
         }
         self.end_succession(id, successor, why);
-        Ok(ApplyOutcome::Owned(generation))
+        Ok(ApplyOutcome::NewGeneration(generation))
     }
 
     /// An initial copy ends immediately. Only the owner can end an established pair: if it is dead, the secondary has
     /// the only copy of the guest. The leader proposes this if the secondary has to leave and no node can succeed it,
     /// or if another node would finish the initial copy sooner.
     pub(super) fn dismiss_secondary(&mut self, id: VmId, expect: Generation) -> ApplyResult {
-        let vm = self.vm_at(id, expect)?;
-        if let Some(pair) = vm.pair.clone().filter(|pair| !pair.protects) {
+        let vm = self.vm_at_generation(id, expect)?;
+        if let Some(pair) = vm.pair.clone().filter(|pair| !pair.is_protecting) {
             let name = &vm.spec.name;
             let secondary = self.node_name(pair.secondary.node);
             let text = format!("{secondary} stopped copying VM {name}: another node already has most of its memory");
@@ -292,7 +298,7 @@ impl LogEntryApplier<'_> {
         }
 
         // Only a drain or the loss of its replica forces a secondary out. That costs the VM its protection.
-        let must_leave = self.state.replace_reason(vm).is_some_and(ReplaceSecondaryReason::is_forced);
+        let must_leave = self.state.reason_to_replace_secondary(vm).is_some_and(ReplaceSecondaryReason::is_forced);
         let pair = match &vm.pair {
             Some(pair) if must_leave && vm.successor.is_none() => pair.clone(),
             Some(_) | None => return Err(Refusal::wrong_phase(vm, "its secondary may stay, or has a successor")),
@@ -305,13 +311,16 @@ impl LogEntryApplier<'_> {
         vm.unwanted_pair = Some(pair.op);
         if !was_dismissed {
             let text = format!("no node can replace {secondary} as the secondary of VM {}", vm.spec.name);
-            self.event(EventSubject { node: Some(pair.secondary.node), vm: Some(id), ..EventSubject::default() }, text);
+            self.record_event(
+                EventSubject { node: Some(pair.secondary.node), vm: Some(id), ..EventSubject::default() },
+                text,
+            );
         }
         Ok(ApplyOutcome::Done)
     }
 
     /// Ends successions that have become impossible, and migrations that have lost their successor.
-    pub(super) fn review_successors(&mut self) {
+    pub(super) fn end_impossible_successions(&mut self) {
         let mut blocked = Vec::new();
         for vm in self.state.vms.find(VmTerm::HasSuccessor) {
             if let Some(successor) = vm.pending_successor()
@@ -325,7 +334,7 @@ impl LogEntryApplier<'_> {
         }
 
         // A takeover or the end of a pair discards the successor, but leaves the migration's operation open.
-        let begun = self.state.active_operations().filter(|operation| operation.begun.is_some());
+        let begun = self.state.active_operations().filter(|operation| operation.dequeued_at.is_some());
         let orphaned: Vec<_> = begun.filter_map(|operation| self.orphaned_migration(operation)).collect();
         for (op, id, why) in orphaned {
             self.fail_migration(id, op, &why);
@@ -340,8 +349,8 @@ impl LogEntryApplier<'_> {
         if vm.display_phase().migration().is_some_and(|(op, ..)| op == operation.id) {
             return None;
         }
-        // `taken` marks a takeover. Without one, a VM that is still on the source has only lost its pair.
-        let why = match (vm.phase.owner(), vm.taken) {
+        // `takeover` marks a takeover. Without one, a VM that is still on the source has only lost its pair.
+        let why = match (vm.phase.owner(), vm.takeover) {
             (None, _) => format!("the VM was {}", vm.phase),
             (Some(Owner { node, .. }), None) if node == from => "its pair has ended meanwhile; try again".into(),
             (Some(Owner { node, .. }), _) => format!("{} has taken the VM over", self.node_name(node)),
@@ -354,7 +363,7 @@ impl LogEntryApplier<'_> {
         let Some(vm) = self.state.vms.get_mut(&id) else { return };
         vm.successor = None;
         let name = vm.spec.name.clone();
-        if successor.of == PairRole::Owner {
+        if successor.role == PairRole::Owner {
             self.fail_migration(id, successor.op, why);
             return;
         }
@@ -362,19 +371,19 @@ impl LogEntryApplier<'_> {
         let from = self.node_name(successor.from.node);
         let to = self.node_name(successor.to.node);
         let text = format!("{to} does not replace {from} as the secondary of VM {name}: {why}");
-        self.event(event_subject(id, successor), text);
+        self.record_event(event_subject(id, successor), text);
     }
 
     fn fail_migration(&mut self, id: VmId, op: OpId, why: &str) {
         let Some(operation) = self.state.operations.get(&op) else { return };
-        let result = if operation.cancel {
+        let result = if operation.cancel_requested {
             OperationResult::Cancelled
         } else {
             OperationResult::Failed { reason: sanitize(why) }
         };
-        let text = format!("the migration of VM {} was aborted: {why}", operation.subject());
+        let text = format!("the migration of VM {} was aborted: {why}", operation.subject_name());
         self.end_operation(op, result);
-        self.event(EventSubject { vm: Some(id), op: Some(op), ..EventSubject::default() }, text);
+        self.record_event(EventSubject { vm: Some(id), op: Some(op), ..EventSubject::default() }, text);
     }
 }
 

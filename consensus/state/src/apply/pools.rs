@@ -16,7 +16,7 @@ use crate::{
 impl LogEntryApplier<'_> {
     /// Proposed by the node itself, which has checked and claimed the directory.
     pub(super) fn add_pool(&mut self, name: &str, path: &str) -> ApplyResult {
-        let node = self.proposal.by;
+        let node = self.proposal.proposer;
         let since = self.proposal.at;
         check_name("pool", name)?;
         check_path("path", path, POOL_PATH_MAX)?;
@@ -31,21 +31,21 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::invalid("path", why));
         }
         if self.state.pools.len() >= POOLS_MAX {
-            return Err(Refusal::full("pools", POOLS_MAX));
+            return Err(Refusal::limit_reached("pools", POOLS_MAX));
         }
 
-        let id = self.state.last_pool.next();
-        self.state.last_pool = id;
+        let id = self.state.last_pool_id.next();
+        self.state.last_pool_id = id;
         self.state.pools.insert(id, Pool { id, node, name: name.into(), path: path.into(), since });
         let text = format!("pool {} was added: {path}", self.state.pool_location(id));
-        self.event(EventSubject::node(node), text);
+        self.record_event(EventSubject::node(node), text);
         Ok(ApplyOutcome::PoolAdded(id))
     }
 
     /// The pool's storage is now attached to the proposer, so the pool becomes that node's, with all its replicas. The
     /// leader has checked that the pool's previous node is unreachable.
     pub(super) fn adopt_pool(&mut self, id: PoolId, path: &str) -> ApplyResult {
-        let by = self.proposal.by;
+        let by = self.proposal.proposer;
         let pool = self.pool(id)?;
         let name = pool.name.clone();
         let was = self.state.pool_location(id);
@@ -64,7 +64,7 @@ impl LogEntryApplier<'_> {
             pool.path = path.into();
         }
         let text = format!("pool {was} is now {}: its storage is attached to that host", self.state.pool_location(id));
-        self.event(EventSubject::node(by), text);
+        self.record_event(EventSubject::node(by), text);
         Ok(ApplyOutcome::PoolAdded(id))
     }
 
@@ -83,7 +83,7 @@ impl LogEntryApplier<'_> {
         self.empty_recycle_bin_of(&[id].into());
         self.state.images.cached.retain(|_, cached| cached.pool != id);
         self.state.pools.remove(&id);
-        self.event(EventSubject::node(node), format!("pool {location} was removed"));
+        self.record_event(EventSubject::node(node), format!("pool {location} was removed"));
         Ok(ApplyOutcome::Done)
     }
 
@@ -91,7 +91,7 @@ impl LogEntryApplier<'_> {
     pub(super) fn storage_removal_blocker(&self, node: NodeId, lost: bool) -> Option<String> {
         let pools = self.pools_of(node);
         // Even a lost node blocks here: only a user may abandon a volume's data.
-        let last = self.volume_names(|volume| !volume.can_spare(|id| volume.is_in(id, &pools)));
+        let last = self.volume_names(|volume| !volume.can_spare(|id| volume.is_replica_in(id, &pools)));
         if !last.is_empty() {
             return Some(format!(
                 "its pools hold the last in-sync replica of {last}; migrate them first (`pollux volume move`), bring \
@@ -103,7 +103,7 @@ impl LogEntryApplier<'_> {
         if lost {
             return None;
         }
-        let held = self.volume_names(|volume| volume.replicas.keys().any(|id| volume.is_in(*id, &pools)));
+        let held = self.volume_names(|volume| volume.replicas.keys().any(|id| volume.is_replica_in(*id, &pools)));
         if !held.is_empty() {
             return Some(format!(
                 "its pools hold replicas of {held}; migrate them first (`pollux volume move`). If the host is \
@@ -114,7 +114,7 @@ impl LogEntryApplier<'_> {
         // An import, export or snapshot cannot be interrupted, even if the volume's replicas are elsewhere.
         let is_used_by_node = |volume: &&Volume| self.blocking_hold(volume).is_some_and(|hold| hold.owner.node == node);
         let volume = self.state.volumes.values().find(is_used_by_node)?;
-        let activity = volume.holder.map_or("working on it", |hold| hold.purpose.activity());
+        let activity = volume.hold.map_or("working on it", |hold| hold.purpose.activity());
         Some(format!("it is using volume {}: {activity}; wait for that to finish", volume.name))
     }
 
@@ -145,7 +145,7 @@ impl LogEntryApplier<'_> {
         self.state.images.cached.retain(|_, cached| !pools.contains(&cached.pool));
         self.state.pools.retain(|id, _| !pools.contains(id));
         for (id, count) in &wanted {
-            self.keep_wanted_replicas(*id, *count);
+            self.record_missing_replicas(*id, *count);
         }
         wanted.len()
     }
@@ -153,7 +153,7 @@ impl LogEntryApplier<'_> {
     /// Takes away the node's right to write to the volumes that it works on, such as for an import. Raising a volume's
     /// generation ends its hold, and fences the node.
     fn end_holds_of(&mut self, node: NodeId) {
-        let is_held = |volume: &&Volume| volume.holder.is_some_and(|hold| hold.owner.node == node);
+        let is_held = |volume: &&Volume| volume.hold.is_some_and(|hold| hold.owner.node == node);
         let held: Vec<VolumeId> = self.state.volumes.values().filter(is_held).map(|volume| volume.id).collect();
         for id in held {
             if let Some(volume) = self.state.volumes.get_mut(&id) {
@@ -165,13 +165,13 @@ impl LogEntryApplier<'_> {
     /// Removes a volume's replicas in `pools`. Returns the operation whose storage migration has lost one of them.
     fn remove_replicas_in(&mut self, id: VolumeId, pools: &BTreeSet<PoolId>) -> Option<OpId> {
         let volume = self.state.volumes.get_mut(&id)?;
-        let gone: BTreeSet<_> = volume.replicas.keys().copied().filter(|id| volume.is_in(*id, pools)).collect();
+        let gone: BTreeSet<_> = volume.replicas.keys().copied().filter(|id| volume.is_replica_in(*id, pools)).collect();
         if gone.is_empty() {
             return None;
         }
 
         // The new replica stays, if the lost node was not the one that had it.
-        let broken = volume.moving.take_if(|moving| gone.contains(&moving.from) || gone.contains(&moving.to));
+        let broken = volume.migration.take_if(|moving| gone.contains(&moving.from) || gone.contains(&moving.to));
         volume.remove_replicas(|id| gone.contains(&id));
         broken.map(|moving| moving.op)
     }

@@ -50,19 +50,23 @@ impl ClusterState {
         state.rekey_survivors(recovery)?;
         let old_cluster = state.cluster.replace(recovery.cluster).unwrap_or(recovery.cluster);
 
-        let last_replica = state.last_replica;
+        let last_replica = state.last_replica_id;
         // The lost nodes may have committed entries that this state lacks. Their IDs and generations must not be
         // reused.
         state.skip_what_lost_nodes_issued();
         // Pools may still carry the old cluster's ID. A replica in the skipped range must not be taken for a deleted
         // one.
-        state.former.push(PreRecoveryCluster { cluster: old_cluster, last_replica, skipped: state.last_replica });
+        state.former_clusters.push(PreRecoveryCluster {
+            cluster: old_cluster,
+            last_replica,
+            skipped_to_replica_id: state.last_replica_id,
+        });
 
         state.revoke_credentials();
         // The permission for faults was given for a healthy cluster.
         state.chaos = ChaosState::default();
         // It refers to positions in the old log.
-        state.availability = OutageEventDedup::default();
+        state.recorded_availability = OutageEventDedup::default();
 
         state.record_recovery(position, recovery, &operator);
         Ok(state)
@@ -72,7 +76,7 @@ impl ClusterState {
     fn rekey_survivors(&mut self, recovery: &QuorumRecovery) -> Result<(), Refusal> {
         for (id, key) in &recovery.keys {
             let node = self.nodes.get_mut(id).ok_or_else(|| Refusal::NoSuchNode(format!("{id}")))?;
-            node.key = *key;
+            node.key_hash = *key;
         }
         if !recovery.keys.contains_key(&recovery.founder) {
             return Err(Refusal::NoSuchNode(format!("{}", recovery.founder)));
@@ -81,9 +85,9 @@ impl ClusterState {
         let nodes: Vec<NodeId> = self.nodes.keys().copied().collect();
         for id in nodes {
             let Some(node) = self.nodes.get_mut(&id) else { continue };
-            node.authority = node.id == recovery.founder;
+            node.holds_ca_key = node.id == recovery.founder;
             // Somebody has to hold the new CA's key, and a witness must not.
-            if node.authority {
+            if node.holds_ca_key {
                 node.witness = false;
             }
         }
@@ -99,28 +103,28 @@ impl ClusterState {
             let deleted = self.recycle_bin.volumes.get_mut(&id).map(|deleted| &mut deleted.object);
             let Some(volume) = self.volumes.get_mut(&id).or(deleted) else { continue };
             volume.generation = Generation(volume.generation.0.saturating_add(RECOVERY_ID_GAP));
-            volume.version = volume.version.saturating_add(RECOVERY_ID_GAP);
+            volume.set_version = volume.set_version.saturating_add(RECOVERY_ID_GAP);
         }
 
-        self.last_replica = ReplicaId(self.last_replica.0.saturating_add(RECOVERY_ID_GAP));
-        self.last_volume = VolumeId(self.last_volume.0.saturating_add(RECOVERY_ID_GAP));
-        self.last_pool = PoolId(self.last_pool.0.saturating_add(RECOVERY_ID_GAP));
-        self.last_vm = VmId(self.last_vm.0.saturating_add(RECOVERY_ID_GAP));
-        self.last_node = NodeId(self.last_node.0.saturating_add(RECOVERY_ID_GAP));
+        self.last_replica_id = ReplicaId(self.last_replica_id.0.saturating_add(RECOVERY_ID_GAP));
+        self.last_volume_id = VolumeId(self.last_volume_id.0.saturating_add(RECOVERY_ID_GAP));
+        self.last_pool_id = PoolId(self.last_pool_id.0.saturating_add(RECOVERY_ID_GAP));
+        self.last_vm_id = VmId(self.last_vm_id.0.saturating_add(RECOVERY_ID_GAP));
+        self.last_node_id = NodeId(self.last_node_id.0.saturating_add(RECOVERY_ID_GAP));
     }
 
     /// Invalidates all join tokens, user keys and sessions of the old cluster.
     fn revoke_credentials(&mut self) {
         // They refer to the old cluster's CA.
         self.tokens.clear();
-        self.access.authority.clear();
+        self.access.ca_certificate.clear();
 
         // The lost nodes may have committed a key revocation. No secret has this hash.
         for user in self.access.users.values_mut() {
-            user.key = [0; 32];
+            user.key_hash = [0; 32];
         }
-        // Users with a `subject` come from single sign-on, and exist only while they have a session.
-        self.access.users.retain(|_, user| user.subject.is_none());
+        // Users with a `provider_subject` come from single sign-on, and exist only while they have a session.
+        self.access.users.retain(|_, user| user.provider_subject.is_none());
         self.access.sessions = Default::default();
     }
 
@@ -134,18 +138,22 @@ impl ClusterState {
         let proposal = Proposal {
             user: None,
             scope: None,
-            trigger: None,
+            automatic_reason: None,
             id: OpId([0; 16]),
-            by: recovery.founder,
+            proposer: recovery.founder,
             at: recovery.at,
-            command: Command::SetHealing { healing: HaRestartOverrides::default() },
+            command: Command::SetHaOverrides { overrides: HaRestartOverrides::default() },
         };
-        let mut applier =
-            LogEntryApplier { state: self, rules: &ApplySafetyChecks::default(), position, proposal: &proposal };
-        applier.event(EventSubject::node(recovery.founder), text);
+        let mut applier = LogEntryApplier {
+            state: self,
+            safety_checks: &ApplySafetyChecks::default(),
+            position,
+            proposal: &proposal,
+        };
+        applier.record_event(EventSubject::node(recovery.founder), text);
         for (id, name) in restoring {
             let text = format!("volume {name} was being restored, and may lose writes of its guest; restore it again");
-            applier.event(EventSubject::volume(id), text);
+            applier.record_event(EventSubject::volume(id), text);
         }
     }
 }

@@ -22,7 +22,7 @@ impl LogEntryApplier<'_> {
             return Ok(format!("the tag {tag} no longer has a quota"));
         };
         if quotas.len() >= QUOTAS_MAX && !quotas.contains_key(tag) {
-            return Err(Refusal::full("quotas", QUOTAS_MAX));
+            return Err(Refusal::limit_reached("quotas", QUOTAS_MAX));
         }
         quotas.insert(tag.into(), *quota);
         Ok(format!("the tag {tag} has a new quota"))
@@ -49,7 +49,7 @@ impl ClusterState {
 
         let has_tag = |volume: &&Volume| {
             // A shared volume keeps the tags of other teams while it is attached.
-            let original = volume.snapshot.as_ref().and_then(|snapshot| self.volumes.get(&snapshot.of));
+            let original = volume.snapshot.as_ref().and_then(|snapshot| self.volumes.get(&snapshot.source_volume));
             self.tags_of(volume).contains(tag) || original.unwrap_or(volume).annotations().tags.contains(tag)
         };
         usage.storage_bytes = volumes.filter(has_tag).map(|volume| volume.size).sum();
@@ -80,7 +80,7 @@ pub(super) fn enforce_quotas(before: &ClusterState, after: &mut ClusterState) ->
             cap_vm(tag, quota, old.as_ref().map(|old| &old.spec), &mut vm.spec)?;
             // Limits and priority take effect at once, so the settings for the next start must have the capped values,
             // too.
-            if let Some(next) = &mut vm.next {
+            if let Some(next) = &mut vm.next_spec {
                 next.limits.clone_from(&vm.spec.limits);
                 next.priority = vm.spec.priority;
             }

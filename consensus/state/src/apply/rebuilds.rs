@@ -26,57 +26,62 @@ impl LogEntryApplier<'_> {
         let op = self.proposal.id;
         if self.state.operations.contains_key(&op) {
             // A repeated proposal, as in a VM migration.
-            return Ok(ApplyOutcome::Accepted(op));
+            return Ok(ApplyOutcome::OperationAccepted(op));
         }
         let volume = self.volume_at_version(id, version)?;
         self.check_rebuildable(volume, from)?;
         self.check_new_replica(volume, pool)?;
         if self.state.rebuilds().count() >= REBUILDS_MAX {
-            return Err(Refusal::full("running rebuilds", REBUILDS_MAX));
+            return Err(Refusal::limit_reached("running rebuilds", REBUILDS_MAX));
         }
 
         let volume_name = volume.name.clone();
-        let to_place = self.state.pool_location(pool);
-        let from_place = from.map(|from| self.state.replica_location(volume, from)).unwrap_or_default();
+        let to_location = self.state.pool_location(pool);
+        let from_location = from.map(|from| self.state.replica_location(volume, from)).unwrap_or_default();
         let from_node = from.and_then(|from| self.state.node_of_replica(volume, from));
         self.reserve_operation_slot()?;
 
         let to = self.new_replica(id, pool)?;
-        let drops_early = !self.rules.await_rebuild;
+        let drops_early = !self.safety_checks.await_rebuild;
         let volume = self.volume_mut(id)?;
         match from {
             // The check above has made sure that at least one is missing.
-            None => volume.missing_replicas -= 1,
+            None => volume.missing_replica_count -= 1,
             // Only a negative control gets here. Otherwise the old replica stays until the new one is in sync.
-            Some(from) if drops_early && volume.set.iter().any(|replica| *replica != from) => {
+            Some(from) if drops_early && volume.in_sync.iter().any(|replica| *replica != from) => {
                 volume.remove_replicas(|replica| replica == from);
             }
             Some(_) => {}
         }
 
-        let text = format!("rebuilding a replica of volume {volume_name} in {to_place}");
-        let kind = OperationKind::Rebuild { volume: id, volume_name, from, from_node, to, from_place, to_place };
+        let text = format!("rebuilding a replica of volume {volume_name} in {to_location}");
+        let kind = OperationKind::Rebuild { volume: id, volume_name, from, from_node, to, from_location, to_location };
         self.insert_operation(kind, Some(self.proposal.at));
-        self.rebuild_event(id, op, text);
-        Ok(ApplyOutcome::Accepted(op))
+        self.record_rebuild_event(id, op, text);
+        Ok(ApplyOutcome::OperationAccepted(op))
     }
 
     /// Checks that a rebuild may replace the replica `from`, or add a missing replica if that is `None`.
     fn check_rebuildable(&self, volume: &Volume, from: Option<ReplicaId>) -> Result<(), Refusal> {
         check_not_snapshot(volume)?;
         if let Some(Rebuild { op, .. }) = self.state.rebuild_of(volume.id) {
-            return Err(Refusal::volume(volume, format!("operation {op} is already rebuilding one of its replicas")));
+            return Err(Refusal::wrong_volume_state(
+                volume,
+                format!("operation {op} is already rebuilding one of its replicas"),
+            ));
         }
         // The copy could come from the wrong one (rule 29).
         if volume.has_mismatch() {
-            return Err(Refusal::volume(volume, "its replicas are known to differ"));
+            return Err(Refusal::wrong_volume_state(volume, "its replicas are known to differ"));
         }
 
         match from {
-            None if volume.missing_replicas == 0 => Err(Refusal::volume(volume, "it is not missing a replica")),
+            None if volume.missing_replica_count == 0 => {
+                Err(Refusal::wrong_volume_state(volume, "it is not missing a replica"))
+            }
             None => Ok(()),
-            Some(from) if volume.moving.is_some_and(|moving| from == moving.from || from == moving.to) => {
-                Err(Refusal::volume(volume, "a storage migration is using that replica"))
+            Some(from) if volume.migration.is_some_and(|moving| from == moving.from || from == moving.to) => {
+                Err(Refusal::wrong_volume_state(volume, "a storage migration is using that replica"))
             }
             Some(from) => self.find_replica(volume, from).map(drop),
         }
@@ -88,7 +93,7 @@ impl LogEntryApplier<'_> {
         let volume = self.volume(id)?;
         // A rebuild replaces the replica `from` by `to`. One that adds a missing replica has no `from`.
         let Some(Rebuild { op, from: Some(from), to, .. }) = self.state.rebuild_of(id) else { return Ok(None) };
-        if to != joining || !volume.set.contains(&from) {
+        if to != joining || !volume.in_sync.contains(&from) {
             return Ok(None);
         }
 
@@ -96,12 +101,12 @@ impl LogEntryApplier<'_> {
         let text = format!("volume {} needs no rebuild: its replica in {location} is in sync", volume.name);
         let version = self.volume_mut(id)?.remove_replicas(|replica| replica == to);
         self.end_operation(op, OperationResult::Cancelled);
-        self.rebuild_event(id, op, text);
+        self.record_rebuild_event(id, op, text);
         Ok(Some(version))
     }
 
     /// Ends the rebuild, if any, that `joined` decides by entering the in-sync set. The caller has raised the version.
-    pub(super) fn settle_rebuild(&mut self, id: VolumeId, joined: ReplicaId) -> Result<(), Refusal> {
+    pub(super) fn finish_rebuild_on_join(&mut self, id: VolumeId, joined: ReplicaId) -> Result<(), Refusal> {
         let Some(Rebuild { op, from, to, .. }) = self.state.rebuild_of(id) else { return Ok(()) };
         let volume = self.volume(id)?;
         let name = &volume.name;
@@ -126,14 +131,14 @@ impl LogEntryApplier<'_> {
         volume.replicas.retain(|id, _| Some(*id) != surplus);
         volume.forget_removed_replicas();
         self.end_operation(op, result);
-        self.rebuild_event(id, op, text);
+        self.record_rebuild_event(id, op, text);
         Ok(())
     }
 
     /// Removes the new replica, which is not in sync yet. Without a `reason`, a user has cancelled the rebuild.
     pub(super) fn abort_rebuild(&mut self, op: OpId, reason: Option<&str>) -> ApplyResult {
         let rebuild = self.state.rebuilds().find(|rebuild| rebuild.op == op);
-        let Some(Rebuild { volume: id, to, .. }) = rebuild else { return Err(Refusal::Ended(op)) };
+        let Some(Rebuild { volume: id, to, .. }) = rebuild else { return Err(Refusal::OperationEnded(op)) };
         let volume = self.volume(id)?;
         let name = volume.name.clone();
         let location = self.state.replica_location(volume, to);
@@ -149,17 +154,17 @@ impl LogEntryApplier<'_> {
             self.end_operation(op, OperationResult::Cancelled);
             format!("a user cancelled the rebuild of volume {name} in {location}")
         };
-        self.keep_wanted_replicas(id, wanted);
-        self.rebuild_event(id, op, text);
+        self.record_missing_replicas(id, wanted);
+        self.record_rebuild_event(id, op, text);
         Ok(ApplyOutcome::Done)
     }
 
     /// Ends the rebuilds whose volume or new replica another entry has removed, or whose new replica an operator has
     /// made the only one.
-    pub(super) fn review_rebuilds(&mut self) {
+    pub(super) fn end_obsolete_rebuilds(&mut self) {
         let is_obsolete = |rebuild: &Rebuild| {
             let Some(volume) = self.state.volumes.get(&rebuild.volume) else { return true };
-            !volume.replicas.contains_key(&rebuild.to) || volume.set.contains(&rebuild.to)
+            !volume.replicas.contains_key(&rebuild.to) || volume.in_sync.contains(&rebuild.to)
         };
         let obsolete: Vec<_> = self.state.rebuilds().filter(is_obsolete).collect();
         for Rebuild { op, .. } in obsolete {
@@ -168,7 +173,7 @@ impl LogEntryApplier<'_> {
     }
 
     /// Records the replicas that a volume lacks after an entry has removed some without anybody wanting fewer.
-    pub(super) fn keep_wanted_replicas(&mut self, id: VolumeId, wanted: usize) {
+    pub(super) fn record_missing_replicas(&mut self, id: VolumeId, wanted: usize) {
         // Older daemons do not count missing replicas, and every node must compute the same state.
         if self.state.level < HEALING_SINCE {
             return;
@@ -176,7 +181,7 @@ impl LogEntryApplier<'_> {
         let Some(volume) = self.state.volumes.get(&id) else { return };
         let missing = wanted.min(REPLICAS_MAX).saturating_sub(self.state.replica_count(volume));
         if let Some(volume) = self.state.volumes.get_mut(&id) {
-            volume.missing_replicas = u8::try_from(missing).unwrap_or_default();
+            volume.missing_replica_count = u8::try_from(missing).unwrap_or_default();
         }
     }
 
@@ -191,7 +196,7 @@ impl LogEntryApplier<'_> {
             return Ok(());
         }
         let why = format!("operation {} is rebuilding that replica; wait for it to finish, or cancel it", rebuild.op);
-        Err(Refusal::volume(volume, why))
+        Err(Refusal::wrong_volume_state(volume, why))
     }
 
     /// Adds a replica in each of `pools`. The volume then has all that it should have.
@@ -206,7 +211,10 @@ impl LogEntryApplier<'_> {
         }
         // `count` takes a replica and its replacement as one. This limit counts both.
         if volume.replicas.len() + pools.len() > REPLICAS_MAX {
-            return Err(Refusal::volume(volume, "one of its replicas is being replaced; wait for that to finish"));
+            return Err(Refusal::wrong_volume_state(
+                volume,
+                "one of its replicas is being replaced; wait for that to finish",
+            ));
         }
         let noun = if count == 1 { "replica" } else { "replicas" };
         let text = format!("volume {} is to have {count} {noun}", volume.name);
@@ -215,12 +223,12 @@ impl LogEntryApplier<'_> {
             self.insert_replica(id, *pool)?;
         }
         let volume = self.volume_mut(id)?;
-        volume.missing_replicas = 0;
+        volume.missing_replica_count = 0;
         if !pools.is_empty() {
             // The version rises once for all the new replicas.
-            volume.change_set(|_| {});
+            volume.change_in_sync_set(|_| {});
         }
-        self.event(EventSubject::volume(id), text);
+        self.record_event(EventSubject::volume(id), text);
         Ok(ApplyOutcome::Done)
     }
 
@@ -236,8 +244,8 @@ impl LogEntryApplier<'_> {
         let volume = self.volume_for_writer(id, generation, version)?;
         let compared = if replicas.is_empty() { &volume.mismatched } else { replicas };
         // Only in-sync replicas are compared, and a difference takes at least two.
-        if !compared.is_subset(&volume.set) || replicas.len() == 1 {
-            return Err(Refusal::volume(volume, "the comparison did not cover these replicas"));
+        if !compared.is_subset(&volume.in_sync) || replicas.len() == 1 {
+            return Err(Refusal::wrong_volume_state(volume, "the comparison did not cover these replicas"));
         }
 
         let volume = self.volume_mut(id)?;
@@ -250,8 +258,8 @@ impl LogEntryApplier<'_> {
         Ok(ApplyOutcome::Done)
     }
 
-    fn rebuild_event(&mut self, id: VolumeId, op: OpId, text: String) {
-        let vm = self.state.volumes.get(&id).and_then(|volume| volume.user);
-        self.event(EventSubject { vm, volume: Some(id), ..EventSubject::operation(op) }, text);
+    fn record_rebuild_event(&mut self, id: VolumeId, op: OpId, text: String) {
+        let vm = self.state.volumes.get(&id).and_then(|volume| volume.attached_vm);
+        self.record_event(EventSubject { vm, volume: Some(id), ..EventSubject::operation(op) }, text);
     }
 }

@@ -28,7 +28,7 @@ impl LogEntryApplier<'_> {
 
         // `now` is for the running guest. `next` has the whole change, on top of earlier ones that still wait.
         let now = vm.spec.with_change(change.immediate_part());
-        let next = vm.next.as_deref().unwrap_or(&vm.spec).with_change(change.clone());
+        let next = vm.next_spec.as_deref().unwrap_or(&vm.spec).with_change(change.clone());
         let new_protection = change.protection.filter(|protection| *protection != vm.protection);
         self.check_reconfiguration(vm, change, &next, new_protection)?;
 
@@ -37,7 +37,7 @@ impl LogEntryApplier<'_> {
         // The volumes that were created with the VM are recognized by its name, so that link is recorded first.
         if next.name != old.name {
             for volume in self.disks_of(id) {
-                self.remember_namesake(volume);
+                self.record_named_after_vm(volume);
             }
         }
         if let Some(disks) = &change.disks {
@@ -50,15 +50,15 @@ impl LogEntryApplier<'_> {
             vm.placement.clone_from(placement);
         }
         if runs {
-            vm.next = if next == now { None } else { Some(Box::new(next)) };
+            vm.next_spec = if next == now { None } else { Some(Box::new(next)) };
             vm.spec = now;
         } else {
             vm.spec = next;
         }
 
         if !changed.is_empty() {
-            let later = if vm.next.is_some() { ", partly effective at its next start" } else { "" };
-            self.event(EventSubject::vm(id), format!("VM {} was changed{later}: {changed}", old.name));
+            let later = if vm.next_spec.is_some() { ", partly effective at its next start" } else { "" };
+            self.record_event(EventSubject::vm(id), format!("VM {} was changed{later}: {changed}", old.name));
         }
         match new_protection {
             Some(protection) => self.store_protection(id, protection, LockstepPolicy::default()),
@@ -112,26 +112,26 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::wrong_phase(vm, reason));
         }
         let text = format!("VM {} will restart{}", vm.spec.name, if force { " immediately" } else { "" });
-        self.vm_mut(id)?.reboot = Some(PendingReboot { force });
-        self.event(EventSubject::vm(id), text);
+        self.vm_mut(id)?.pending_reboot = Some(PendingReboot { force });
+        self.record_event(EventSubject::vm(id), text);
         Ok(ApplyOutcome::Done)
     }
 
     /// The owner reports a hung guest. It cannot shut down gracefully, so it is stopped by force, whatever kind of stop
     /// a user requested.
     pub(super) fn report_hang(&mut self, id: VmId, expect: Generation, incarnation: Incarnation) -> ApplyResult {
-        let by = self.proposal.by;
-        let vm = self.vm_at(id, expect)?;
+        let by = self.proposal.proposer;
+        let vm = self.vm_at_generation(id, expect)?;
         let Some(owner) = vm.phase.owner() else { return Err(Refusal::wrong_phase(vm, "it is not running")) };
         self.check_proposed_by(vm, owner, incarnation)?;
 
         let action = if vm.desired == DesiredVmState::Running { "restarting it" } else { "stopping it immediately" };
         let text = format!("VM {} is hung on {}: its watchdog has expired; {action}", vm.spec.name, self.node_name(by));
         let vm = self.vm_mut(id)?;
-        vm.reboot = Some(PendingReboot { force: true });
+        vm.pending_reboot = Some(PendingReboot { force: true });
         let generation = vm.generation;
-        self.event(EventSubject { node: Some(by), vm: Some(id), ..EventSubject::default() }, text);
-        Ok(ApplyOutcome::Owned(generation))
+        self.record_event(EventSubject { node: Some(by), vm: Some(id), ..EventSubject::default() }, text);
+        Ok(ApplyOutcome::NewGeneration(generation))
     }
 
     pub(super) fn rename_volume(&mut self, id: VolumeId, name: &str) -> ApplyResult {
@@ -142,7 +142,7 @@ impl LogEntryApplier<'_> {
         }
         check_writable(self.volume(id)?)?;
 
-        self.remember_namesake(id);
+        self.record_named_after_vm(id);
         self.volume_mut(id)?.name = name.into();
         let mut renamed_snapshots = Vec::new();
         for volume in self.state.snapshots_of(id) {
@@ -154,20 +154,20 @@ impl LogEntryApplier<'_> {
             self.volume_mut(snapshot)?.name = new_name;
         }
 
-        self.event(EventSubject::volume(id), format!("volume {old} was renamed to {name}"));
+        self.record_event(EventSubject::volume(id), format!("volume {old} was renamed to {name}"));
         Ok(ApplyOutcome::Done)
     }
 
     /// Records that a volume is named after its VM, before one of the two is renamed. Afterwards the names no longer
     /// show that the volume was created with the VM.
-    fn remember_namesake(&mut self, id: VolumeId) {
+    fn record_named_after_vm(&mut self, id: VolumeId) {
         if self.state.level < OWN_VOLUMES_SINCE {
             return;
         }
         let Some(volume) = self.state.volumes.get(&id) else { return };
-        let Some(vm) = volume.user.and_then(|vm| self.state.vms.get(&vm)) else { return };
+        let Some(vm) = volume.attached_vm.and_then(|vm| self.state.vms.get(&vm)) else { return };
         let named_after = Some(vm.id);
-        if volume.was_made_with(vm)
+        if volume.was_created_with(vm)
             && let Some(volume) = self.state.volumes.get_mut(&id)
         {
             volume.named_after = named_after;
@@ -184,7 +184,7 @@ impl LogEntryApplier<'_> {
         for nic in spec.connected_nics() {
             let Some(vm) = other_vm(VmTerm::Mac(nic.mac)) else { continue };
             // The refusal must not reveal a VM outside the user's scope (rule 34).
-            let user = if self.user_sees(vm) { format!("VM {}", vm.spec.name) } else { "another VM".into() };
+            let user = if self.user_may_see_vm(vm) { format!("VM {}", vm.spec.name) } else { "another VM".into() };
             return Err(Refusal::invalid("nics", format!("{} is used by {user}; choose another", nic.mac)));
         }
         Ok(())
@@ -207,10 +207,10 @@ impl LogEntryApplier<'_> {
     pub(super) fn reassign_disks(&mut self, id: VmId, disks: &[AttachedDisk]) {
         let old = self.disks_of(id);
         for volume in old.iter().filter(|volume| !has_volume(disks, **volume)) {
-            self.set_user(*volume, None);
+            self.set_attached_vm(*volume, None);
         }
         for disk in disks.iter().filter(|disk| !old.contains(&disk.volume)) {
-            self.set_user(disk.volume, Some(id));
+            self.set_attached_vm(disk.volume, Some(id));
         }
     }
 }

@@ -43,7 +43,8 @@ impl LogEntryApplier<'_> {
     fn recycle_volume(&mut self, id: VolumeId, expect: Generation) -> Result<(), Refusal> {
         let mut object = self.volume(id)?.clone();
         self.delete_volume(id, expect)?;
-        let is_whole = !object.incomplete && object.restore.is_none() && object.pending_replicas().next().is_none();
+        let is_whole =
+            !object.import_incomplete && object.restore.is_none() && object.pending_replicas().next().is_none();
         if is_whole && object.snapshot.is_none() {
             // A node may still hold it for a resync.
             object.bump_generation();
@@ -73,7 +74,7 @@ impl LogEntryApplier<'_> {
         self.state.recycle_bin.vms.remove(&id);
         self.state.vms.insert(id, vm);
         self.assign_disks(id, Some(id));
-        self.event(EventSubject::vm(id), text);
+        self.record_event(EventSubject::vm(id), text);
         Ok(())
     }
 
@@ -99,7 +100,7 @@ impl LogEntryApplier<'_> {
         let volume = Volume { name: name.into(), ..deleted.object.clone() };
         self.state.recycle_bin.volumes.remove(&id);
         self.state.volumes.insert(id, volume);
-        self.event(EventSubject::volume(id), format!("volume {name} was undeleted"));
+        self.record_event(EventSubject::volume(id), format!("volume {name} was undeleted"));
         Ok(())
     }
 
@@ -107,9 +108,9 @@ impl LogEntryApplier<'_> {
         let mut purged = BTreeSet::new();
         for id in volumes {
             let Some(deleted) = self.state.recycle_bin.volumes.remove(id) else { continue };
-            let because = self.trigger().map(|trigger| format!(", because {trigger}")).unwrap_or_default();
+            let because = self.automatic_reason().map(|trigger| format!(", because {trigger}")).unwrap_or_default();
             let text = format!("deleted volume {} was purged{because}", deleted.object.name);
-            self.event(EventSubject::volume(*id), text);
+            self.record_event(EventSubject::volume(*id), text);
             purged.insert(*id);
         }
         self.purge_vms_with(&purged);
@@ -135,11 +136,12 @@ impl LogEntryApplier<'_> {
         let mut lost = Vec::new();
         for id in affected {
             let Some(Deleted { object: volume, .. }) = bin.volumes.get_mut(&id) else { continue };
-            let gone: BTreeSet<_> = volume.replicas.keys().copied().filter(|id| volume.is_in(*id, pools)).collect();
+            let gone: BTreeSet<_> =
+                volume.replicas.keys().copied().filter(|id| volume.is_replica_in(*id, pools)).collect();
             if volume.can_spare(|id| gone.contains(&id)) {
                 volume.remove_replicas(|id| gone.contains(&id));
                 // If the volume is undeleted, these replicas can be rebuilt.
-                volume.missing_replicas += u8::try_from(gone.len()).unwrap_or_default();
+                volume.missing_replica_count += u8::try_from(gone.len()).unwrap_or_default();
             } else {
                 lost.push(id);
             }

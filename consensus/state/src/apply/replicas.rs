@@ -29,9 +29,9 @@ impl LogEntryApplier<'_> {
         let how = if known.is_created { "is healthy again" } else { "was created" };
         let record = self.replica_mut(id, replica)?;
         record.is_created = true;
-        record.failed = None;
+        record.failure = None;
         self.update_degraded_since(id, replica);
-        self.replica_event(id, replica, |location, volume| {
+        self.record_replica_event(id, replica, |location, volume| {
             format!("the replica of volume {volume} in {location} {how}")
         });
         Ok(ApplyOutcome::Done)
@@ -41,13 +41,13 @@ impl LogEntryApplier<'_> {
     /// writer decides what this means for the set.
     pub(super) fn mark_replica_failed(&mut self, id: VolumeId, replica: ReplicaId, reason: &str) -> ApplyResult {
         let reason = clip(reason, FAILURE_REASON_MAX);
-        if self.own_replica(id, replica)?.failed.as_ref() == Some(&reason) {
+        if self.own_replica(id, replica)?.failure.as_ref() == Some(&reason) {
             return Ok(ApplyOutcome::Done);
         }
 
-        self.replica_mut(id, replica)?.failed = Some(reason.clone());
+        self.replica_mut(id, replica)?.failure = Some(reason.clone());
         self.update_degraded_since(id, replica);
-        self.replica_event(id, replica, |location, volume| {
+        self.record_replica_event(id, replica, |location, volume| {
             format!("the replica of volume {volume} in {location} cannot be used: {reason}")
         });
         Ok(ApplyOutcome::Done)
@@ -61,8 +61,10 @@ impl LogEntryApplier<'_> {
 
         let replica = self.new_replica(id, pool)?;
         let volume = self.volume_mut(id)?;
-        volume.missing_replicas = volume.missing_replicas.saturating_sub(1);
-        self.replica_event(id, replica, |location, volume| format!("volume {volume} gets a replica in {location}"));
+        volume.missing_replica_count = volume.missing_replica_count.saturating_sub(1);
+        self.record_replica_event(id, replica, |location, volume| {
+            format!("volume {volume} gets a replica in {location}")
+        });
         Ok(ApplyOutcome::ReplicaAdded(replica))
     }
 
@@ -70,11 +72,11 @@ impl LogEntryApplier<'_> {
     pub(super) fn remove_replica(&mut self, id: VolumeId, replica: ReplicaId, version: u64) -> ApplyResult {
         let volume = self.volume_at_version(id, version)?;
         self.find_replica(volume, replica)?;
-        if let Some(moving) = volume.moving
+        if let Some(moving) = volume.migration
             && (replica == moving.from || replica == moving.to)
         {
             let why = format!("operation {} is migrating that replica; wait for it to finish, or cancel it", moving.op);
-            return Err(Refusal::volume(volume, why));
+            return Err(Refusal::wrong_volume_state(volume, why));
         }
         self.check_not_rebuilding(volume, |rebuild| rebuild.to == replica)?;
         // The in-sync set must keep a usable replica, or acknowledged writes would be lost.
@@ -84,44 +86,44 @@ impl LogEntryApplier<'_> {
         // A snapshot or clone that is yet to be created may need this replica as its source.
         self.check_no_pending_copies(volume)?;
 
-        self.replica_event(id, replica, |location, volume| {
+        self.record_replica_event(id, replica, |location, volume| {
             format!("the replica of volume {volume} in {location} was removed")
         });
         let version = self.volume_mut(id)?.remove_replicas(|id| id == replica);
         // This keeps self-healing from undoing the user's choice.
         self.record_user_placement(id);
-        Ok(ApplyOutcome::Set(version))
+        Ok(ApplyOutcome::NewSetVersion(version))
     }
 
     /// Notes that a user has taken a replica out of its pool, so that self-healing does not put one back.
     pub(super) fn record_user_placement(&mut self, id: VolumeId) {
         // A proposal with a trigger comes from the cluster itself, not from a user.
-        if self.state.level < STABLE_REPLICAS_SINCE || self.proposal.trigger.is_some() {
+        if self.state.level < STABLE_REPLICAS_SINCE || self.proposal.automatic_reason.is_some() {
             return;
         }
         if let Some(volume) = self.state.volumes.get_mut(&id) {
-            volume.placed_by_user = Some(self.position.index);
+            volume.user_placement_index = Some(self.position.index);
         }
     }
 
     /// Until a guest has resumed after a takeover, only the replicas on its new host can roll back to its last epoch.
     fn check_not_needed_by_takeover(&self, volume: &Volume, replica: ReplicaId) -> Result<(), Refusal> {
-        let Some(vm) = volume.user.and_then(|vm| self.state.vms.get(&vm)) else { return Ok(()) };
-        // `taken` is set until the new owner confirms that the guest runs. `in_vain`: it has given up.
-        let is_failing_over = vm.taken.is_some_and(|taken| !taken.in_vain);
+        let Some(vm) = volume.attached_vm.and_then(|vm| self.state.vms.get(&vm)) else { return Ok(()) };
+        // `taken` is set until the new owner confirms that the guest runs. `guest_never_ran`: it has given up.
+        let is_failing_over = vm.takeover.is_some_and(|taken| !taken.guest_never_ran);
         let is_on_new_host = vm.phase.owner().map(|owner| owner.node) == self.state.node_of_replica(volume, replica);
         // Older daemons do not refuse this, and every node must reach the same outcome.
         if self.state.level < HEALING_SINCE || !is_failing_over || !is_on_new_host {
             return Ok(());
         }
         let why = format!("VM {} is failing over, and resumes from that replica; try again in a moment", vm.spec.name);
-        Err(Refusal::volume(volume, why))
+        Err(Refusal::wrong_volume_state(volume, why))
     }
 
     /// Promotes a stale replica. Nobody may be writing to it, or to the abandoned ones; the leader has checked the
     /// latter. An operator does this when the whole in-sync set is lost. The writes that the replica has missed are
     /// lost, too, so the log keeps the operator's name.
-    pub(super) fn accept_replica(
+    pub(super) fn force_stale_replica(
         &mut self,
         id: VolumeId,
         replica: ReplicaId,
@@ -130,24 +132,24 @@ impl LogEntryApplier<'_> {
         operator: &str,
     ) -> ApplyResult {
         // Neither the writer nor the replicas may have changed since the operator looked.
-        self.volume_at(id, expect)?;
+        self.volume_at_generation(id, expect)?;
         let volume = self.volume_at_version(id, version)?;
         let known = self.find_replica(volume, replica)?;
         let location = self.state.pool_location(known.pool);
-        if volume.set.contains(&replica) {
+        if volume.in_sync.contains(&replica) {
             let why = format!("its replica in {location} is in sync: there is nothing to accept");
-            return Err(Refusal::volume(volume, why));
+            return Err(Refusal::wrong_volume_state(volume, why));
         }
         if !known.is_healthy() {
-            return Err(Refusal::volume(volume, format!("its replica in {location} is unusable, too")));
+            return Err(Refusal::wrong_volume_state(volume, format!("its replica in {location} is unusable, too")));
         }
-        if known.filling {
+        if known.is_filling {
             let why = format!("its replica in {location} was never in sync, and is incomplete");
-            return Err(Refusal::volume(volume, why));
+            return Err(Refusal::wrong_volume_state(volume, why));
         }
-        if let Some(moving) = volume.moving {
+        if let Some(moving) = volume.migration {
             let why = format!("operation {} is migrating one of its replicas; cancel that first", moving.op);
-            return Err(Refusal::volume(volume, why));
+            return Err(Refusal::wrong_volume_state(volume, why));
         }
         // The disk goes back in time, which must not happen under a running guest.
         self.check_vm_stopped(volume)?;
@@ -157,8 +159,8 @@ impl LogEntryApplier<'_> {
             "{operator} declared the in-sync replicas of volume {} lost; the replica in {location} is used from now on",
             volume.name
         );
-        self.event(EventSubject::volume(id), text);
-        self.keep_only_replica(id, replica).map(ApplyOutcome::Set)
+        self.record_event(EventSubject::volume(id), text);
+        self.keep_only_replica(id, replica).map(ApplyOutcome::NewSetVersion)
     }
 
     /// Makes a stale replica the volume's only one. Returns the new version of the set.
@@ -169,20 +171,20 @@ impl LogEntryApplier<'_> {
         self.state.expire_generation_ids(id);
 
         let volume = self.volume_mut(id)?;
-        if volume.holder.is_some() {
+        if volume.hold.is_some() {
             // The leader cannot reach the node that holds the volume. The new generation fences that node.
             volume.bump_generation();
         }
         volume.replicas.retain(|id, _| *id == replica);
-        let version = volume.change_set(|set| *set = [replica].into());
+        let version = volume.change_in_sync_set(|set| *set = [replica].into());
 
         self.update_degraded_since(id, replica);
-        self.keep_wanted_replicas(id, wanted);
+        self.record_missing_replicas(id, wanted);
         Ok(version)
     }
 
     /// The writer evicts a replica, so that it can acknowledge writes without it (rule 12).
-    pub(super) fn leave_set(
+    pub(super) fn leave_in_sync_set(
         &mut self,
         id: VolumeId,
         replica: ReplicaId,
@@ -192,29 +194,29 @@ impl LogEntryApplier<'_> {
     ) -> ApplyResult {
         let volume = self.volume_for_writer(id, generation, version)?;
         self.find_replica(volume, replica)?;
-        let is_member = volume.set.contains(&replica);
+        let is_member = volume.in_sync.contains(&replica);
         // Some replica must hold every acknowledged write, so the set never becomes empty.
-        if is_member && volume.set.len() == 1 {
+        if is_member && volume.in_sync.len() == 1 {
             let location = self.state.replica_location(volume, replica);
             let why = format!("its replica in {location} is the last in sync, and cannot leave the in-sync set");
-            return Err(Refusal::volume(volume, why));
+            return Err(Refusal::wrong_volume_state(volume, why));
         }
 
         // The version rises even for a replica outside the set, so that a `JoinSet` still in flight is refused.
-        let version = self.volume_mut(id)?.change_set(|set| {
+        let version = self.volume_mut(id)?.change_in_sync_set(|set| {
             set.remove(&replica);
         });
         if is_member {
             self.record_left_set(id, replica);
-            self.replica_event(id, replica, |location, volume| {
+            self.record_replica_event(id, replica, |location, volume| {
                 format!("the replica of volume {volume} in {location} {LEFT_SET}: {why}")
             });
         }
-        Ok(ApplyOutcome::Set(version))
+        Ok(ApplyOutcome::NewSetVersion(version))
     }
 
     /// The writer reports that a replica has caught up.
-    pub(super) fn join_set(
+    pub(super) fn join_in_sync_set(
         &mut self,
         id: VolumeId,
         replica: ReplicaId,
@@ -226,33 +228,36 @@ impl LogEntryApplier<'_> {
         let volume = self.volume_for_writer(id, generation, version)?;
         let known = self.find_replica(volume, replica)?;
         let location = self.state.pool_location(known.pool);
-        if let Some(reason) = &known.failed {
-            return Err(Refusal::volume(volume, format!("its replica in {location} cannot be used: {reason}")));
+        if let Some(reason) = &known.failure {
+            return Err(Refusal::wrong_volume_state(
+                volume,
+                format!("its replica in {location} cannot be used: {reason}"),
+            ));
         }
         if !known.is_created {
-            return Err(Refusal::volume(volume, format!("its replica in {location} does not exist yet")));
+            return Err(Refusal::wrong_volume_state(volume, format!("its replica in {location} does not exist yet")));
         }
-        if volume.set.contains(&replica) {
-            return Err(Refusal::volume(volume, format!("its replica in {location} is in sync already")));
+        if volume.in_sync.contains(&replica) {
+            return Err(Refusal::wrong_volume_state(volume, format!("its replica in {location} is in sync already")));
         }
 
         // If this replica was to replace one that is still in sync, it is removed instead.
         if let Some(version) = self.drop_needless_rebuild(id, replica)? {
-            return Ok(ApplyOutcome::Set(version));
+            return Ok(ApplyOutcome::NewSetVersion(version));
         }
 
-        // `filling` marks a replica that has never been complete, and so can never be promoted by an operator.
-        self.replica_mut(id, replica)?.filling = false;
-        let version = self.volume_mut(id)?.change_set(|set| {
+        // `is_filling` marks a replica that has never been complete, and so can never be promoted by an operator.
+        self.replica_mut(id, replica)?.is_filling = false;
+        let version = self.volume_mut(id)?.change_in_sync_set(|set| {
             set.insert(replica);
         });
-        self.replica_event(id, replica, |location, volume| {
+        self.record_replica_event(id, replica, |location, volume| {
             format!("the replica of volume {volume} in {location} is in sync")
         });
         self.update_degraded_since(id, replica);
         // If a rebuild was waiting for this replica, or replacing it, it ends now and the surplus one goes.
-        self.settle_rebuild(id, replica)?;
-        Ok(ApplyOutcome::Set(version))
+        self.finish_rebuild_on_join(id, replica)?;
+        Ok(ApplyOutcome::NewSetVersion(version))
     }
 
     /// The volume, if the proposer is its writer at this generation and knows the current set.
@@ -262,7 +267,7 @@ impl LogEntryApplier<'_> {
         generation: Generation,
         version: u64,
     ) -> Result<&Volume, Refusal> {
-        self.volume_at(id, generation)?;
+        self.volume_at_generation(id, generation)?;
         let volume = self.volume_at_version(id, version)?;
         self.check_writer(volume)?;
         Ok(volume)
@@ -270,9 +275,9 @@ impl LogEntryApplier<'_> {
 
     /// Checks that the proposer is the volume's writer.
     pub(super) fn check_writer(&self, volume: &Volume) -> Result<(), Refusal> {
-        let by = self.proposal.by;
+        let by = self.proposal.proposer;
         let why: String = match self.state.writer(volume) {
-            Some(writer) if writer.node == by && self.state.is_current(writer) => return Ok(()),
+            Some(writer) if writer.node == by && self.state.is_current_incarnation(writer) => return Ok(()),
             Some(writer) if writer.node == by => format!("its last writer, {writer}, has exited"),
             Some(writer) => format!("{} is its writer", self.node_name(writer.node)),
             None => "it currently has no writer".into(),
@@ -293,7 +298,7 @@ impl LogEntryApplier<'_> {
         let location = self.state.replica_location(volume, replica);
         let why =
             format!("its replica in {location} is the last usable one in sync; without it all data would be lost");
-        Err(Refusal::volume(volume, why))
+        Err(Refusal::wrong_volume_state(volume, why))
     }
 
     /// Checks that the volume can get a replica in `pool`. Two replicas in one pool would be lost together.
@@ -301,11 +306,11 @@ impl LogEntryApplier<'_> {
         self.pool(pool)?;
         if volume.replicas.values().any(|replica| replica.pool == pool) {
             let why = format!("it has a replica in {} already; choose another pool", self.state.pool_location(pool));
-            return Err(Refusal::volume(volume, why));
+            return Err(Refusal::wrong_volume_state(volume, why));
         }
         if volume.replicas.len() >= REPLICAS_MAX {
             let why = format!("it already has the maximum of {REPLICAS_MAX} replicas; remove one first");
-            return Err(Refusal::volume(volume, why));
+            return Err(Refusal::wrong_volume_state(volume, why));
         }
         Ok(())
     }
@@ -314,15 +319,15 @@ impl LogEntryApplier<'_> {
     /// refused.
     pub(super) fn new_replica(&mut self, id: VolumeId, pool: PoolId) -> Result<ReplicaId, Refusal> {
         let replica = self.insert_replica(id, pool)?;
-        self.volume_mut(id)?.change_set(|_| {});
+        self.volume_mut(id)?.change_in_sync_set(|_| {});
         Ok(replica)
     }
 
     /// The same, for a caller that raises the version.
     pub(super) fn insert_replica(&mut self, id: VolumeId, pool: PoolId) -> Result<ReplicaId, Refusal> {
-        let replica = self.state.last_replica.next();
-        self.volume_mut(id)?.replicas.insert(replica, Replica { filling: true, ..Replica::pending(pool) });
-        self.state.last_replica = replica;
+        let replica = self.state.last_replica_id.next();
+        self.volume_mut(id)?.replicas.insert(replica, Replica { is_filling: true, ..Replica::pending(pool) });
+        self.state.last_replica_id = replica;
         self.update_degraded_since(id, replica);
         Ok(replica)
     }
@@ -339,9 +344,9 @@ impl LogEntryApplier<'_> {
     /// Call this after a replica was added, has failed, has recovered or has joined the set.
     pub(super) fn update_degraded_since(&mut self, id: VolumeId, replica: ReplicaId) {
         let now = (self.state.level >= HEALING_SINCE).then_some(self.proposal.at);
-        let Some(Volume { replicas, set, .. }) = self.state.volumes.get_mut(&id) else { return };
+        let Some(Volume { replicas, in_sync, .. }) = self.state.volumes.get_mut(&id) else { return };
         let Some(record) = replicas.get_mut(&replica) else { return };
-        let is_degraded = record.failed.is_some() || !set.contains(&replica);
+        let is_degraded = record.failure.is_some() || !in_sync.contains(&replica);
         record.degraded_since = if is_degraded { record.degraded_since.or(now) } else { None };
     }
 
@@ -349,11 +354,11 @@ impl LogEntryApplier<'_> {
     fn own_replica(&self, id: VolumeId, replica: ReplicaId) -> Result<&Replica, Refusal> {
         let volume = self.volume(id)?;
         let known = self.find_replica(volume, replica)?;
-        let by = self.proposal.by;
+        let by = self.proposal.proposer;
         let node = self.state.node_of_replica(volume, replica);
         if node != Some(by) {
             let why = format!("its replica in {} belongs to another node", self.state.pool_location(known.pool));
-            return Err(Refusal::volume(volume, why));
+            return Err(Refusal::wrong_volume_state(volume, why));
         }
         Ok(known)
     }
@@ -365,10 +370,15 @@ impl LogEntryApplier<'_> {
     }
 
     /// Call this before the replica is removed, while its location is still known.
-    pub(super) fn replica_event(&mut self, id: VolumeId, replica: ReplicaId, text: impl FnOnce(&str, &str) -> String) {
+    pub(super) fn record_replica_event(
+        &mut self,
+        id: VolumeId,
+        replica: ReplicaId,
+        text: impl FnOnce(&str, &str) -> String,
+    ) {
         let Some(volume) = self.state.volumes.get(&id) else { return };
         let node = self.state.node_of_replica(volume, replica);
         let text = text(&self.state.replica_location(volume, replica), &volume.name);
-        self.event(EventSubject { node, volume: Some(id), ..EventSubject::default() }, text);
+        self.record_event(EventSubject { node, volume: Some(id), ..EventSubject::default() }, text);
     }
 }

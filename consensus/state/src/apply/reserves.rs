@@ -34,13 +34,13 @@ impl LogEntryApplier<'_> {
         let finished = self.state.operations.values().filter(|operation| operation.ended.is_some());
         let forgettable: Vec<_> = finished
             .filter(|operation| !is_needed(operation.id))
-            .map(|operation| (operation.index, operation.id))
+            .map(|operation| (operation.accepted_index, operation.id))
             .collect();
 
         // The limit depends on the proposer: admins and the cluster itself may exceed the ordinary one.
         let limit = self.operation_limit();
         if self.state.operations.len() - forgettable.len() >= limit {
-            return Err(Refusal::full("running operations", limit));
+            return Err(Refusal::limit_reached("running operations", limit));
         }
         if let Some((_, oldest)) = forgettable.into_iter().min() {
             self.state.operations.remove(&oldest);
@@ -54,7 +54,7 @@ impl LogEntryApplier<'_> {
         // Every user but a cluster admin has a scope. A trigger marks a proposal that the cluster makes by itself.
         if self.state.level < RESERVES_SINCE || self.scope_to_enforce().is_some() {
             OPERATIONS_MAX
-        } else if is_rebuild || self.proposal.trigger.is_some() {
+        } else if is_rebuild || self.proposal.automatic_reason.is_some() {
             OPERATIONS_WITH_RESERVES_MAX
         } else {
             OPERATIONS_MAX + RESERVED_OPERATIONS
@@ -74,14 +74,14 @@ impl LogEntryApplier<'_> {
             OperationKind::Migrate { vm, .. } => {
                 state.vms.get(vm).is_some_and(|vm| scope.covers(&vm.spec.annotations().tags))
             }
-            OperationKind::MoveVolume { volume, .. } => {
+            OperationKind::MigrateVolume { volume, .. } => {
                 state.volumes.get(volume).is_some_and(|volume| scope.covers(state.tags_of(volume)))
             }
             OperationKind::Rebuild { .. } | OperationKind::Drain { .. } | OperationKind::Balance => false,
         };
         let running = state.operations.values().filter(|operation| operation.ended.is_none());
         if running.filter(belongs_to_team).count() >= TEAM_OPERATIONS_MAX {
-            return Err(Refusal::full("running operations of one team", TEAM_OPERATIONS_MAX));
+            return Err(Refusal::limit_reached("running operations of one team", TEAM_OPERATIONS_MAX));
         }
         Ok(())
     }
@@ -105,7 +105,7 @@ pub(super) fn check_reserves(before: &ClusterState, after: &ClusterState, scope:
         let new = count(after);
         // An entry that adds nothing passes, even if others have used the reserve.
         if new > unreserved(limit) && new > count(before) {
-            return Err(Refusal::full(&format!("{what} for users with limits"), unreserved(limit)));
+            return Err(Refusal::limit_reached(&format!("{what} for users with limits"), unreserved(limit)));
         }
     }
     Ok(())

@@ -32,22 +32,25 @@ impl ClusterState {
     #[must_use]
     pub fn is_test_vm(&self, vm: &Vm) -> bool {
         let volume = self.restoring_volume_of(&vm.spec);
-        volume.and_then(|volume| volume.restore.as_ref()).is_some_and(|restore| restore.test.is_some())
+        volume.and_then(|volume| volume.restore.as_ref()).is_some_and(|restore| restore.restore_test.is_some())
     }
 }
 
 /// Refuses a volume whose replicas do not have all of its data yet.
 pub(super) fn check_restored(volume: &Volume) -> Result<(), Refusal> {
     if volume.restore.is_some() {
-        return Err(Refusal::volume(volume, "it is still being restored from a backup; wait for that to finish"));
+        return Err(Refusal::wrong_volume_state(
+            volume,
+            "it is still being restored from a backup; wait for that to finish",
+        ));
     }
     Ok(())
 }
 
 /// Refuses a volume of a restore test. It stays with its VM, because both are deleted afterwards.
 pub(super) fn check_not_in_test(volume: &Volume) -> Result<(), Refusal> {
-    if volume.restore.as_ref().is_some_and(|restore| restore.test.is_some()) {
-        return Err(Refusal::volume(
+    if volume.restore.as_ref().is_some_and(|restore| restore.restore_test.is_some()) {
+        return Err(Refusal::wrong_volume_state(
             volume,
             "it belongs to a restore test; for a copy of it, use `pollux backup restore`",
         ));
@@ -77,15 +80,15 @@ impl LogEntryApplier<'_> {
         self.repository(restore.repository)?;
         check_name("disk", &restore.disk)?;
         check_size(size)?;
-        if !restore.missing.fits(size) || restore.failure.is_some() {
+        if !restore.missing.is_valid_for_size(size) || restore.failure.is_some() {
             return Err(Refusal::invalid("restore", "its bitmap does not fit the volume"));
         }
         if self.state.restoring_volumes().count() >= RESTORES_MAX {
-            return Err(Refusal::full("volumes that are being restored", RESTORES_MAX));
+            return Err(Refusal::limit_reached("volumes that are being restored", RESTORES_MAX));
         }
 
         let created = self.create_volume(name, size, pools)?;
-        let id = self.state.last_volume;
+        let id = self.state.last_volume_id;
         self.volume_mut(id)?.restore = Some(restore.clone().into());
         // The bitmap may be empty from the start.
         self.finish_restore(id)?;
@@ -101,7 +104,7 @@ impl LogEntryApplier<'_> {
         units: &[u32],
         failure: Option<&str>,
     ) -> ApplyResult {
-        self.check_writer(self.volume_at(id, generation)?)?;
+        self.check_writer(self.volume_at_generation(id, generation)?)?;
         if let Some(restore) = &mut self.volume_mut(id)?.restore {
             for unit in units {
                 restore.missing.remove(*unit);
@@ -114,13 +117,14 @@ impl LogEntryApplier<'_> {
     /// Ends the restore of a volume if nothing is missing. In a restore test it never ends: it marks the test's VM.
     fn finish_restore(&mut self, id: VolumeId) -> ApplyResult {
         let volume = self.volume_mut(id)?;
-        if let Some(restore) = volume.restore.take_if(|restore| restore.missing.bytes() == 0 && restore.test.is_none())
+        if let Some(restore) =
+            volume.restore.take_if(|restore| restore.missing.bytes() == 0 && restore.restore_test.is_none())
         {
             let name = volume.name.clone();
-            let vm = volume.user;
+            let vm = volume.attached_vm;
             let text =
                 format!("volume {name} is restored from {}", self.state.backups.repository_name(restore.repository));
-            self.event(EventSubject { vm, ..EventSubject::volume(id) }, text);
+            self.record_event(EventSubject { vm, ..EventSubject::volume(id) }, text);
         }
         Ok(ApplyOutcome::Done)
     }
@@ -135,7 +139,7 @@ impl LogEntryApplier<'_> {
     ) -> ApplyResult {
         let deleted = original.filter(|id| !self.state.vms.contains_key(id));
         let created = self.create_vm(spec, home, desired)?;
-        let id = self.state.last_vm;
+        let id = self.state.last_vm_id;
         // `create_vm` drops the UUID, but a restored guest keeps the one that it had.
         self.vm_mut(id)?.spec.uuid = spec.uuid;
         if let Some(deleted) = deleted {

@@ -21,7 +21,7 @@ impl LogEntryApplier<'_> {
         let Some(scope) = self.scope_to_enforce() else { return apply(self) };
         // Comparing the states before and after covers every command alike (rule 34). The clone is cheap.
         let before = self.state.clone();
-        let grants = self.grants(&before, &scope);
+        let grants = self.granted_scopes(&before, &scope);
         let outcome = apply(self)?;
 
         // New VMs and volumes get the user's tag first, or the check would find them outside the user's scope.
@@ -37,19 +37,19 @@ impl LogEntryApplier<'_> {
     }
 
     /// True if the proposal's user may know of this VM.
-    pub(super) fn user_sees(&self, vm: &Vm) -> bool {
+    pub(super) fn user_may_see_vm(&self, vm: &Vm) -> bool {
         self.scope_to_enforce().is_none_or(|scope| scope.covers(&vm.spec.annotations().tags))
     }
 
     /// The scopes of which that of the proposal's user is the sum. A user of single sign-on may have their role from
     /// several groups, and each group's networks count only for its own tags.
-    fn grants<'a>(&self, state: &'a ClusterState, scope: &'a AccessScope) -> Vec<&'a AccessScope> {
+    fn granted_scopes<'a>(&self, state: &'a ClusterState, scope: &'a AccessScope) -> Vec<&'a AccessScope> {
         let user = self.proposal.user.as_ref().and_then(|name| state.access.users.get(name));
         if let Some(user) = user
-            && !user.grants.is_empty()
+            && !user.granting_groups.is_empty()
             && let Some(single_sign_on) = &state.access.single_sign_on
         {
-            let groups = user.grants.iter().filter_map(|position| single_sign_on.groups.get(*position));
+            let groups = user.granting_groups.iter().filter_map(|position| single_sign_on.groups.get(*position));
             return groups.map(|group| &group.scope).collect();
         }
         Vec::from([scope])
@@ -58,7 +58,7 @@ impl LogEntryApplier<'_> {
     /// The scope of the proposal's user. Operators without limits have one too, since they may not change who has
     /// access. `None`: nothing is enforced, as for a cluster admin or a proposal without a user.
     pub(super) fn scope_to_enforce(&self) -> Option<AccessScope> {
-        if !self.rules.enforce_scopes {
+        if !self.safety_checks.enforce_scopes {
             return None;
         }
         let name = self.proposal.user.as_ref()?;
@@ -84,19 +84,19 @@ fn tag_new_objects(before: &ClusterState, after: &mut ClusterState, scope: &Acce
     };
 
     // An undeleted object keeps its ID, so it does not count as new.
-    let vms: Vec<_> = after.vms.keys().rev().copied().take_while(|id| *id > before.last_vm).collect();
+    let vms: Vec<_> = after.vms.keys().rev().copied().take_while(|id| *id > before.last_vm_id).collect();
     for id in vms {
         if let Some(vm) = after.vms.get_mut(&id) {
             vm.spec.annotations = tagged(vm.spec.annotations(), &BTreeSet::new());
         }
     }
 
-    let volumes: Vec<_> = after.volumes.keys().rev().copied().take_while(|id| *id > before.last_volume).collect();
+    let volumes: Vec<_> = after.volumes.keys().rev().copied().take_while(|id| *id > before.last_volume_id).collect();
     for id in volumes {
         // Snapshots and attached volumes have the tags of their volume or VM.
         if let Some(volume) = after.volumes.get_mut(&id)
             && volume.snapshot.is_none()
-            && volume.user.is_none()
+            && volume.attached_vm.is_none()
         {
             let inherited = sources(before, volume).flat_map(|source| before.tags_of(source)).cloned().collect();
             volume.annotations = tagged(volume.annotations(), &inherited);
@@ -106,7 +106,7 @@ fn tag_new_objects(before: &ClusterState, after: &mut ClusterState, scope: &Acce
 
 /// The volumes that a new one is cloned from.
 fn sources<'a>(state: &'a ClusterState, new: &'a Volume) -> impl Iterator<Item = &'a Volume> {
-    new.replicas.values().filter_map(|replica| state.volume_of_replica(replica.copies?))
+    new.replicas.values().filter_map(|replica| state.volume_of_replica(replica.cloned_from?))
 }
 
 /// The tags to which some user or group is limited, or that have a quota.
@@ -170,7 +170,7 @@ fn check_volume_changes(before: &ClusterState, after: &ClusterState, scope: &Acc
         }
         // A volume that is detached takes the tags of its VM along.
         if let Some((old, new)) = old.zip(new)
-            && old.user == new.user
+            && old.attached_vm == new.attached_vm
         {
             check_granting_tags(before, old.annotations(), new.annotations())?;
         }
@@ -199,11 +199,11 @@ fn outside_scope(action: &str, scope: &AccessScope) -> Refusal {
 
 /// The settings of a VM that users decide, without the state that the cluster manages.
 fn vm_settings(vm: &Vm) -> impl PartialEq + '_ {
-    (&vm.spec, &vm.next, vm.desired, vm.protection, &vm.reboot)
+    (&vm.spec, &vm.next_spec, vm.desired, vm.protection, &vm.pending_reboot)
 }
 
 fn volume_settings(volume: &Volume) -> impl PartialEq + '_ {
-    (&volume.name, volume.size, volume.user, &volume.serial, &volume.annotations)
+    (&volume.name, volume.size, volume.attached_vm, &volume.serial, &volume.annotations)
 }
 
 /// Refuses to add or remove a granting tag, or to add one that could be taken for it. A granting tag is one to which
@@ -222,7 +222,7 @@ fn check_granting_tags(state: &ClusterState, old: &Annotations, new: &Annotation
 fn check_new_nics(old: Option<&Vm>, new: &Vm, grants: &[&AccessScope], level: u32) -> Result<(), Refusal> {
     fn nics(vm: &Vm) -> impl Iterator<Item = &Nic> {
         // The NICs that the VM gets at its next start count, too.
-        vm.next.as_deref().into_iter().chain([&vm.spec]).flat_map(VmSpec::connected_nics)
+        vm.next_spec.as_deref().into_iter().chain([&vm.spec]).flat_map(VmSpec::connected_nics)
     }
     let is_same = |one: &Nic, other: &Nic| {
         one.mac == other.mac && one.bridge == other.bridge && one.vlan == other.vlan && one.trunk == other.trunk
@@ -230,7 +230,7 @@ fn check_new_nics(old: Option<&Vm>, new: &Vm, grants: &[&AccessScope], level: u3
     let is_old = |nic: &Nic| old.into_iter().flat_map(nics).any(|old| is_same(old, nic));
     // A user in several groups may use only the networks of those that cover this VM.
     let covering = || grants.iter().filter(|grant| grant.covers(&new.spec.annotations().tags));
-    let is_allowed = |nic: &Nic| covering().any(|grant| grant.allows(nic, level >= EXACT_SCOPES_SINCE));
+    let is_allowed = |nic: &Nic| covering().any(|grant| grant.allows_nic(nic, level >= EXACT_SCOPES_SINCE));
     let Some(nic) = nics(new).find(|nic| !is_allowed(nic) && !is_old(nic)) else { return Ok(()) };
 
     let allowed: Vec<String> =

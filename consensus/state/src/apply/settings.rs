@@ -35,12 +35,15 @@ impl LogEntryApplier<'_> {
                 Some(ms) => format!("lost replicas are now rebuilt after {}", duration(ms)),
                 None => "lost replicas are no longer rebuilt automatically".into(),
             };
-            self.event(EventSubject::default(), text);
+            self.record_event(EventSubject::default(), text);
         }
 
         if let Some(on) = auto_balance.filter(|on| *on != self.state.settings.auto_balance) {
             self.state.settings.auto_balance = on;
-            self.event(EventSubject::default(), format!("automatic balancing is {}", if on { "on" } else { "off" }));
+            self.record_event(
+                EventSubject::default(),
+                format!("automatic balancing is {}", if on { "on" } else { "off" }),
+            );
         }
         Ok(ApplyOutcome::Done)
     }
@@ -59,7 +62,7 @@ impl LogEntryApplier<'_> {
             Some(rack) => format!("{name} is in rack {rack}"),
             None => format!("{name} is in no rack"),
         };
-        self.event(EventSubject::node(id), text);
+        self.record_event(EventSubject::node(id), text);
         Ok(ApplyOutcome::Done)
     }
 
@@ -89,7 +92,7 @@ impl LogEntryApplier<'_> {
                 None => node.links.remove(&number),
             };
         }
-        self.event(EventSubject::node(id), text);
+        self.record_event(EventSubject::node(id), text);
         Ok(ApplyOutcome::Done)
     }
 
@@ -104,7 +107,7 @@ impl LogEntryApplier<'_> {
     }
 
     pub(super) fn report_uplinks(&mut self, lost: &BTreeSet<String>, present: &BTreeSet<String>) -> ApplyResult {
-        let id = self.proposal.by;
+        let id = self.proposal.proposer;
         let node = self.host(id)?;
         let is_invalid = |name: &String| name.len() > BRIDGE_MAX || sanitize(name) != *name;
         if lost.len().max(present.len()) > BRIDGES_MAX || lost.iter().chain(present).any(is_invalid) {
@@ -125,17 +128,17 @@ impl LogEntryApplier<'_> {
             node.uplinked_bridges.clone_from(present);
         }
         for text in changes {
-            self.event(EventSubject::node(id), text);
+            self.record_event(EventSubject::node(id), text);
         }
         Ok(ApplyOutcome::Done)
     }
 
     pub(super) fn record_ca_key(&mut self) -> ApplyResult {
-        let id = self.proposal.by;
+        let id = self.proposal.proposer;
         let text = format!("{} has a copy of the cluster's CA key; hosts can join through it", self.host(id)?.name);
-        if let Some(node) = self.state.nodes.get_mut(&id).filter(|node| !node.authority) {
-            node.authority = true;
-            self.event(EventSubject::node(id), text);
+        if let Some(node) = self.state.nodes.get_mut(&id).filter(|node| !node.holds_ca_key) {
+            node.holds_ca_key = true;
+            self.record_event(EventSubject::node(id), text);
         }
         Ok(ApplyOutcome::Done)
     }

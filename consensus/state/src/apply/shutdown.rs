@@ -17,21 +17,21 @@ impl LogEntryApplier<'_> {
         let id = node.id;
         let text = format!("{} is shutting down", node.name);
         if self.state.shutdowns.exiting.insert(id) {
-            self.event(EventSubject::node(id), text);
+            self.record_event(EventSubject::node(id), text);
         }
         Ok(ApplyOutcome::Done)
     }
 
     /// An exiting daemon reports that too few voters will be left. The guests that need a quorum then shut down while
     /// there still is one.
-    pub(super) fn end_quorum(&mut self, incarnation: Incarnation) -> ApplyResult {
+    pub(super) fn announce_quorum_end(&mut self, incarnation: Incarnation) -> ApplyResult {
         let node = self.current_proposer(incarnation)?;
         let id = node.id;
         let text =
             format!("the quorum ends with the shutdown of {}: the guests that need it shut down first", node.name);
         if !self.state.shutdowns.is_cluster_stopping() {
             self.enter_shutdown_phase(ShutdownPhase::QuorumEnding);
-            self.event(EventSubject::node(id), text);
+            self.record_event(EventSubject::node(id), text);
         }
         Ok(ApplyOutcome::Done)
     }
@@ -47,11 +47,11 @@ impl LogEntryApplier<'_> {
             Some(ShutdownPhase::QuorumEnding | ShutdownPhase::Starting { .. }) | None => BTreeSet::new(),
         };
 
-        let down = &self.state.availability.down;
+        let down = &self.state.recorded_availability.down;
         let is_up = |node: &&Node| node.incarnation != Incarnation::default() && !down.contains(&node.id);
         hosts.extend(self.state.hosts().filter(is_up).map(|node| node.id));
         self.enter_shutdown_phase(ShutdownPhase::Requested { hosts, restarted: BTreeSet::new() });
-        self.event(EventSubject::default(), "the cluster is being shut down: all guests shut down");
+        self.record_event(EventSubject::default(), "the cluster is being shut down: all guests shut down");
         Ok(ApplyOutcome::Done)
     }
 
@@ -63,7 +63,7 @@ impl LogEntryApplier<'_> {
         }
 
         if self.state.shutdowns.is_cluster_stopping() {
-            self.event(EventSubject::default(), "the shutdown is over: the VMs start again, by priority");
+            self.record_event(EventSubject::default(), "the shutdown is over: the VMs start again, by priority");
         }
         match priority {
             Some(priority) => self.enter_shutdown_phase(ShutdownPhase::Starting { priority }),
@@ -73,7 +73,7 @@ impl LogEntryApplier<'_> {
     }
 
     /// Records that a new daemon runs on `node`.
-    pub(super) fn end_exit(&mut self, node: NodeId) {
+    pub(super) fn record_daemon_return(&mut self, node: NodeId) {
         let shutdowns = &mut self.state.shutdowns;
         shutdowns.exiting.remove(&node);
         if let Some(ClusterShutdown { phase: ShutdownPhase::Requested { restarted, .. }, .. }) = &mut shutdowns.cluster
@@ -101,8 +101,8 @@ impl LogEntryApplier<'_> {
     /// The proposer, if `incarnation` is still its daemon. The last proposal of an exiting daemon may arrive late, and
     /// must not stop guests after its host is back.
     fn current_proposer(&self, incarnation: Incarnation) -> Result<&Node, Refusal> {
-        let node = self.node(self.proposal.by)?;
-        if self.rules.compare_incarnation && node.incarnation != incarnation {
+        let node = self.node(self.proposal.proposer)?;
+        if self.safety_checks.compare_incarnation && node.incarnation != incarnation {
             return Err(Refusal::IncarnationChanged {
                 node: node.name.clone(),
                 after: incarnation,

@@ -76,6 +76,6 @@ impl ClusterState {
     }
 
     fn in_sync_nodes<'a>(&'a self, volume: &'a Volume) -> impl Iterator<Item = NodeId> + 'a {
-        volume.set.iter().filter_map(|replica| self.node_of_replica(volume, *replica))
+        volume.in_sync.iter().filter_map(|replica| self.node_of_replica(volume, *replica))
     }
 }

@@ -15,19 +15,19 @@ use crate::{
 };
 
 impl LogEntryApplier<'_> {
-    /// Signs a browser in. `cookie` and `key` are hashes of the session's cookie and of the user's key.
-    pub(super) fn begin_session(&mut self, cookie: [u8; 32], key: [u8; 32], expires: UnixMs) -> ApplyResult {
-        if !self.state.access.users.values().any(|user| user.key == key) {
+    /// Signs a browser in. `cookie` and `key_hash` are hashes of the session's cookie and of the user's key.
+    pub(super) fn begin_session(&mut self, cookie: [u8; 32], key_hash: [u8; 32], expires_at: UnixMs) -> ApplyResult {
+        if !self.state.access.users.values().any(|user| user.key_hash == key_hash) {
             return Err(Refusal::invalid("key", "it was revoked"));
         }
 
         // A user at their own limit loses one of their own sessions, not somebody else's.
         let sessions = &mut self.state.access.sessions;
-        let own = || sessions.iter().filter(|(_, session)| session.key == key);
+        let own = || sessions.iter().filter(|(_, session)| session.key_hash == key_hash);
         let evicted = if own().count() >= SESSIONS_PER_USER_MAX {
-            own().min_by_key(|(_, session)| session.expires)
+            own().min_by_key(|(_, session)| session.expires_at)
         } else if sessions.len() >= SESSIONS_MAX {
-            sessions.iter().min_by_key(|(_, session)| session.expires)
+            sessions.iter().min_by_key(|(_, session)| session.expires_at)
         } else {
             None
         };
@@ -35,7 +35,7 @@ impl LogEntryApplier<'_> {
             sessions.remove(&evicted);
         }
 
-        sessions.insert(cookie, Session { key, expires });
+        sessions.insert(cookie, Session { key_hash, expires_at });
         self.end_stale_sessions();
         Ok(ApplyOutcome::Done)
     }
@@ -58,18 +58,20 @@ impl LogEntryApplier<'_> {
         let now = self.proposal.at;
         // A user of the provider exists only while signed in.
         let is_present = |user: &&User| {
-            user.subject.is_none()
-                || access.sessions.values().any(|session| session.key == user.key && session.expires > now)
+            user.provider_subject.is_none()
+                || access.sessions.values().any(|session| session.key_hash == user.key_hash && session.expires_at > now)
         };
         // A user who was renamed at the provider takes their sessions along.
         let is_same_person =
-            |user: &User| level >= EXACT_SCOPES_SINCE && user.subject.as_ref() == Some(&identity.subject);
+            |user: &User| level >= EXACT_SCOPES_SINCE && user.provider_subject.as_ref() == Some(&identity.subject);
         let under_this_name = access.users.get(&name).filter(is_present);
         let under_any_name = access.users.values().filter(is_present).find(|user| is_same_person(user));
 
         let users_max = if scope.is_unlimited() || level < RESERVES_SINCE { USERS_MAX } else { unreserved(USERS_MAX) };
-        let (key, since) = match under_this_name.or(under_any_name) {
-            Some(user) if user.subject.as_ref() == Some(&identity.subject) => (user.key, user.since),
+        let (key_hash, key_issued_at) = match under_this_name.or(under_any_name) {
+            Some(user) if user.provider_subject.as_ref() == Some(&identity.subject) => {
+                (user.key_hash, user.key_issued_at)
+            }
             Some(_) => {
                 let why = format!(
                     "another account of the provider is signed in as {name}; an admin ends that with `pollux user \
@@ -78,7 +80,7 @@ impl LogEntryApplier<'_> {
                 return Err(Refusal::Forbidden(why));
             }
             None if access.users.values().filter(is_present).count() >= users_max => {
-                return Err(Refusal::full("users", users_max));
+                return Err(Refusal::limit_reached("users", users_max));
             }
             None => {
                 self.check_key_unused(&identity.key)?;
@@ -88,8 +90,18 @@ impl LogEntryApplier<'_> {
 
         let users = &mut self.state.access.users;
         users.retain(|_, user| !is_same_person(user));
-        users.insert(name, User { role, key, since, scope, subject: Some(identity.subject.clone()), grants });
-        self.begin_session(cookie, key, expires)
+        users.insert(
+            name,
+            User {
+                role,
+                key_hash,
+                key_issued_at,
+                scope,
+                provider_subject: Some(identity.subject.clone()),
+                granting_groups: grants,
+            },
+        );
+        self.begin_session(cookie, key_hash, expires)
     }
 
     /// The rights of the user's groups. Groups count only if they come from the current provider.
@@ -109,10 +121,10 @@ impl LogEntryApplier<'_> {
     pub(super) fn end_stale_sessions(&mut self) {
         let access = &mut self.state.access;
         let now = self.proposal.at;
-        let keys: BTreeSet<_> = access.users.values().map(|user| user.key).collect();
-        access.sessions.retain(|_, session| session.expires > now && keys.contains(&session.key));
-        let signed_in: BTreeSet<_> = access.sessions.values().map(|session| session.key).collect();
-        access.users.retain(|_, user| user.subject.is_none() || signed_in.contains(&user.key));
+        let keys: BTreeSet<_> = access.users.values().map(|user| user.key_hash).collect();
+        access.sessions.retain(|_, session| session.expires_at > now && keys.contains(&session.key_hash));
+        let signed_in: BTreeSet<_> = access.sessions.values().map(|session| session.key_hash).collect();
+        access.users.retain(|_, user| user.provider_subject.is_none() || signed_in.contains(&user.key_hash));
     }
 
     /// Sets up or changes single sign-on, or disables it with `None`. The provider's users are signed out, because
@@ -164,7 +176,7 @@ impl LogEntryApplier<'_> {
                 // Rights are computed at sign-in, so the members would otherwise keep the old role.
                 self.sign_out_provider_users();
             }
-            None if groups.len() >= GROUPS_MAX => return Err(Refusal::full("groups", GROUPS_MAX)),
+            None if groups.len() >= GROUPS_MAX => return Err(Refusal::limit_reached("groups", GROUPS_MAX)),
             None => groups.push(new.clone()),
         }
         Ok(format!("group {} now has the role {}{}", new.group, new.role.name(), new.scope))
@@ -188,6 +200,6 @@ impl LogEntryApplier<'_> {
 
     /// Their rights are computed at sign-in, so a change of the settings takes effect only if they sign in again.
     fn sign_out_provider_users(&mut self) {
-        self.state.access.users.retain(|_, user| user.subject.is_none());
+        self.state.access.users.retain(|_, user| user.provider_subject.is_none());
     }
 }

@@ -9,7 +9,7 @@ use super::{ApplyResult, EventSubject, LogEntryApplier, migrations::check_bandwi
 use crate::{
     command::{ApplyOutcome, Refusal, ReplicaDigestComparison},
     id::{Generation, OpId, PoolId, ReplicaId, VolumeId},
-    limits::KEEP_MS_MAX,
+    limits::OLD_REPLICA_RETENTION_MS_MAX,
     operation::{Operation, OperationKind, OperationResult, ReplicaCopyReport},
     text_sanitizing::sanitize,
     volume::{StorageMigration, StorageMigrationStage, Volume, VolumeMoveRetention},
@@ -17,13 +17,13 @@ use crate::{
 
 impl LogEntryApplier<'_> {
     /// Starts replacing the replica `from` by a new one in `pool`. The old one stays until the new one is in sync and
-    /// verified, and then for another `keep_ms`.
+    /// verified, and then for another `retention_ms`.
     pub(super) fn begin_storage_migration(
         &mut self,
         id: VolumeId,
         from: ReplicaId,
         pool: PoolId,
-        keep_ms: u64,
+        retention_ms: u64,
         bandwidth: Option<u64>,
         version: u64,
     ) -> ApplyResult {
@@ -31,45 +31,53 @@ impl LogEntryApplier<'_> {
         let at = self.proposal.at;
         if self.state.operations.contains_key(&op) {
             // A repeated proposal, as in a VM migration.
-            return Ok(ApplyOutcome::Accepted(op));
+            return Ok(ApplyOutcome::OperationAccepted(op));
         }
 
         let volume = self.volume_at_version(id, version)?;
         self.check_migratable(volume, from)?;
         self.check_new_replica(volume, pool)?;
-        if keep_ms > KEEP_MS_MAX {
-            let max = KEEP_MS_MAX / 86_400_000;
-            return Err(Refusal::invalid("keep", format!("{} s; give at most {max} days", keep_ms / 1000)));
+        if retention_ms > OLD_REPLICA_RETENTION_MS_MAX {
+            let max = OLD_REPLICA_RETENTION_MS_MAX / 86_400_000;
+            return Err(Refusal::invalid("keep", format!("{} s; give at most {max} days", retention_ms / 1000)));
         }
         check_bandwidth(bandwidth)?;
         let volume_name = volume.name.clone();
-        let from_place = self.state.replica_location(volume, from);
-        let to_place = self.state.pool_location(pool);
+        let from_location = self.state.replica_location(volume, from);
+        let to_location = self.state.pool_location(pool);
         self.reserve_operation_slot()?;
 
-        let text = format!("volume {volume_name} is migrating from {from_place} to {to_place}");
+        let text = format!("volume {volume_name} is migrating from {from_location} to {to_location}");
         let to = self.new_replica(id, pool)?;
-        self.volume_mut(id)?.moving = Some(StorageMigration { op, from, to, kept: None });
+        self.volume_mut(id)?.migration = Some(StorageMigration { op, from, to, verified: None });
         // This keeps self-healing from undoing the user's choice of pool.
         self.record_user_placement(id);
 
-        let kind =
-            OperationKind::MoveVolume { volume: id, volume_name, from, to, from_place, to_place, keep_ms, bandwidth };
+        let kind = OperationKind::MigrateVolume {
+            volume: id,
+            volume_name,
+            from,
+            to,
+            from_location,
+            to_location,
+            retention_ms,
+            bandwidth,
+        };
         self.insert_operation(kind, Some(at));
-        self.event(EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() }, text);
-        Ok(ApplyOutcome::Accepted(op))
+        self.record_event(EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() }, text);
+        Ok(ApplyOutcome::OperationAccepted(op))
     }
 
     /// Checks that `from` is a replica of the volume and that no other migration is in progress.
     pub(super) fn check_migratable(&self, volume: &Volume, from: ReplicaId) -> Result<(), Refusal> {
         self.find_replica(volume, from)?;
         self.check_not_rebuilding(volume, |rebuild| rebuild.to == from || rebuild.from == Some(from))?;
-        let Some(moving) = &volume.moving else { return Ok(()) };
+        let Some(moving) = &volume.migration else { return Ok(()) };
         let why = format!(
             "operation {} is already migrating one of its replicas; cancel that first, or wait for it",
             moving.op
         );
-        Err(Refusal::volume(volume, why))
+        Err(Refusal::wrong_volume_state(volume, why))
     }
 
     /// Reported by the writer, for a set that did not change during the comparison. It has compared the new replica of
@@ -85,7 +93,7 @@ impl LogEntryApplier<'_> {
         let volume = self.volume_for_writer(id, generation, version)?;
         let moving = find_migration(volume, op)?;
         if volume.migration_stage() != Some(StorageMigrationStage::Comparing) {
-            return Err(Refusal::volume(volume, "its new replica is not in sync, or was compared already"));
+            return Err(Refusal::wrong_volume_state(volume, "its new replica is not in sync, or was compared already"));
         }
 
         let name = volume.name.clone();
@@ -95,7 +103,7 @@ impl LogEntryApplier<'_> {
             ReplicaDigestComparison::Equal(report) => {
                 // This marks the copy as verified, and starts the time for which the old replica is kept.
                 let kept = VolumeMoveRetention { since: self.proposal.at, report: *report };
-                self.volume_mut(id)?.moving = Some(StorageMigration { kept: Some(kept), ..moving });
+                self.volume_mut(id)?.migration = Some(StorageMigration { verified: Some(kept), ..moving });
                 format!("volume {name} has migrated to {new}; the replica in {old} is kept for now")
             }
             ReplicaDigestComparison::Different(mismatch) => {
@@ -104,7 +112,7 @@ impl LogEntryApplier<'_> {
                 format!("the migration of volume {name} failed: {reason}")
             }
         };
-        self.event(EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() }, text);
+        self.record_event(EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() }, text);
         Ok(ApplyOutcome::Done)
     }
 
@@ -113,7 +121,8 @@ impl LogEntryApplier<'_> {
         let op = moving.op;
         let operation = self.state.operations.get(&op);
         // After a failed VM migration the storage migration runs backwards, so `to` is the original replica.
-        let is_rolling_back = operation.is_some_and(|operation| operation.ended.is_some() && !operation.is_done());
+        let is_rolling_back =
+            operation.is_some_and(|operation| operation.ended.is_some() && !operation.has_succeeded());
         let is_queued = operation.is_none_or(Operation::is_queued);
 
         if is_rolling_back {
@@ -138,27 +147,30 @@ impl LogEntryApplier<'_> {
         let moving = find_migration(volume, op)?;
         let is_active = self.state.operations.get(&op).is_some_and(|operation| operation.ended.is_none());
         if self.is_vm_migration(op) && is_active {
-            return Err(Refusal::volume(volume, "its VM has not arrived yet; the old replica stays until then"));
+            return Err(Refusal::wrong_volume_state(
+                volume,
+                "its VM has not arrived yet; the old replica stays until then",
+            ));
         }
 
         // If the new replica is alone in the set, there is nothing left to compare it with.
-        let is_alone = volume.set.len() == 1 && volume.set.contains(&moving.to);
+        let is_alone = volume.in_sync.len() == 1 && volume.in_sync.contains(&moving.to);
         // `kept` is set once the new replica was compared and found equal.
-        let report = match moving.kept {
+        let report = match moving.verified {
             Some(kept) => kept.report,
             None if is_alone => ReplicaCopyReport::default(),
             None => {
                 let why = "its new replica has not been verified yet; the old one stays until then";
-                return Err(Refusal::volume(volume, why));
+                return Err(Refusal::wrong_volume_state(volume, why));
             }
         };
 
         // The old replica may have become the last usable one in sync since the comparison.
         self.check_redundant(volume, moving.from)?;
         let arrived = self.find_replica(volume, moving.to)?;
-        if let Some(reason) = &arrived.failed {
+        if let Some(reason) = &arrived.failure {
             let why = format!("its new replica cannot be used: {reason}; the old one stays until that is fixed");
-            return Err(Refusal::volume(volume, why));
+            return Err(Refusal::wrong_volume_state(volume, why));
         }
 
         let name = volume.name.clone();
@@ -166,15 +178,15 @@ impl LogEntryApplier<'_> {
         let new = self.state.replica_location(volume, moving.to);
 
         let volume = self.volume_mut(id)?;
-        volume.moving = None;
+        volume.migration = None;
         let version = volume.remove_replicas(|replica| replica == moving.from);
         // A VM migration has its own result.
         if !self.is_vm_migration(op) {
             self.end_operation(op, OperationResult::VolumeMoved(report));
         }
         let text = format!("volume {name} is now in {new}; the replica in {old} was removed");
-        self.event(EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() }, text);
-        Ok(ApplyOutcome::Set(version))
+        self.record_event(EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() }, text);
+        Ok(ApplyOutcome::NewSetVersion(version))
     }
 
     /// Takes effect immediately: nothing has to stop first, and writes still in flight go to a replica that does not
@@ -191,14 +203,14 @@ impl LogEntryApplier<'_> {
         self.mark_cancelled(op);
         self.end_operation(op, OperationResult::Cancelled);
         let text = format!("a user cancelled the migration of volume {name} to {new}; it stays where it was");
-        self.event(EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() }, text);
+        self.record_event(EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() }, text);
         Ok(ApplyOutcome::Done)
     }
 
     /// Removes what the operation created.
     fn discard_new_replica(&mut self, id: VolumeId, moving: StorageMigration) -> Result<(), Refusal> {
         let volume = self.volume_mut(id)?;
-        volume.moving = None;
+        volume.migration = None;
         volume.remove_replicas(|replica| replica == moving.to);
         Ok(())
     }
@@ -206,6 +218,8 @@ impl LogEntryApplier<'_> {
 
 /// The migration `op` of this volume, if it is in progress.
 fn find_migration(volume: &Volume, op: OpId) -> Result<StorageMigration, Refusal> {
-    let over = || Refusal::volume(volume, format!("operation {op} has ended, or is not a migration of this volume"));
-    volume.moving.filter(|moving| moving.op == op).ok_or_else(over)
+    let over = || {
+        Refusal::wrong_volume_state(volume, format!("operation {op} has ended, or is not a migration of this volume"))
+    };
+    volume.migration.filter(|moving| moving.op == op).ok_or_else(over)
 }

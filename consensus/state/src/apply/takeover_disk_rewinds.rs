@@ -13,18 +13,18 @@ impl LogEntryApplier<'_> {
     pub(super) fn rewind_volumes(&mut self, replicas: &[(VolumeId, Generation, ReplicaId)]) -> ApplyResult {
         // All volumes rewind or none does, so all are checked first.
         for (id, generation, replica) in replicas {
-            let volume = self.volume_at(*id, *generation)?;
+            let volume = self.volume_at_generation(*id, *generation)?;
             self.check_writer(volume)?;
-            if !volume.set.contains(replica) {
-                return Err(Refusal::volume(volume, "the replica to roll back is not in sync"));
+            if !volume.in_sync.contains(replica) {
+                return Err(Refusal::wrong_volume_state(volume, "the replica to roll back is not in sync"));
             }
         }
 
         for &(id, generation, replica) in replicas {
             let volume = self.volume_mut(id)?;
             // The other in-sync replicas still have the later writes, so nobody may start from them.
-            let ahead = volume.set.iter().copied().filter(|other| *other != replica).collect();
-            volume.rewind = Some(ReplicaRewindDecision { replica, generation, ahead });
+            let members_ahead = volume.in_sync.iter().copied().filter(|other| *other != replica).collect();
+            volume.rewind = Some(ReplicaRewindDecision { replica, generation, members_ahead });
         }
         Ok(ApplyOutcome::Done)
     }

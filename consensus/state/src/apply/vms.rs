@@ -24,9 +24,9 @@ impl LogEntryApplier<'_> {
         for disk in &spec.disks {
             self.check_attachable(self.volume(disk.volume)?)?;
         }
-        let max = ClusterLimits::at(self.state.level).vms;
+        let max = ClusterLimits::at_level(self.state.level).vms;
         if self.state.vms.len() >= max {
-            return Err(Refusal::full("VMs", max));
+            return Err(Refusal::limit_reached("VMs", max));
         }
         Ok(())
     }
@@ -34,7 +34,7 @@ impl LogEntryApplier<'_> {
     pub(super) fn create_vm(&mut self, spec: &VmSpec, home: NodeId, desired: DesiredVmState) -> ApplyResult {
         self.check_new_vm(spec, home)?;
         let home_name = self.node_name(home);
-        let id = self.state.last_vm.next();
+        let id = self.state.last_vm_id.next();
         let now = self.proposal.at;
         let vm = Vm {
             id,
@@ -43,32 +43,32 @@ impl LogEntryApplier<'_> {
             desired,
             home,
             generation: Generation::default(),
-            phase: VmOwnershipPhase::Stopped { cause: VmStopCause::New },
+            phase: VmOwnershipPhase::Stopped { cause: VmStopCause::NeverStarted },
             failed_starts: 0,
             generation_id: None,
             boot_memory_mib: None,
-            since: now,
-            created: now,
+            phase_changed_at: now,
+            created_at: now,
             protection: Protection::default(),
             lockstep_policy: LockstepPolicy::default(),
             unwanted_pair: None,
-            protection_asked: 0,
+            protection_requested_at: 0,
             pair: None,
-            leased: false,
+            committed_to_lease: false,
             placement: AffinityRules::default(),
-            next: None,
-            reboot: None,
-            taken: None,
+            next_spec: None,
+            pending_reboot: None,
+            takeover: None,
             successor: None,
-            exposure: Default::default(),
+            unprotected_time: Default::default(),
         };
 
-        self.state.last_vm = id;
+        self.state.last_vm_id = id;
         self.state.vms.insert(id, vm);
         self.assign_disks(id, Some(id));
         let about = EventSubject { node: Some(home), vm: Some(id), ..EventSubject::default() };
-        self.event(about, format!("VM {} was created on {home_name}", spec.name));
-        Ok(ApplyOutcome::Created(id))
+        self.record_event(about, format!("VM {} was created on {home_name}", spec.name));
+        Ok(ApplyOutcome::VmCreated(id))
     }
 
     /// Any node may pass on a user's request. Allowed in every phase: the owner sees it and acts.
@@ -91,7 +91,7 @@ impl LogEntryApplier<'_> {
             // A user's start does not wait out the delay after earlier failures.
             DesiredVmState::Running => vm.failed_starts = 0,
             // A stop cancels a pending reboot.
-            DesiredVmState::Stopped { .. } => vm.reboot = None,
+            DesiredVmState::Stopped { .. } => vm.pending_reboot = None,
         }
 
         let name = vm.spec.name.clone();
@@ -102,7 +102,7 @@ impl LogEntryApplier<'_> {
                 DesiredVmState::Stopped { force: false } => format!("VM {name} is being stopped"),
                 DesiredVmState::Stopped { force: true } => format!("VM {name} is being stopped immediately"),
             };
-            self.event(EventSubject { node: Some(home), vm: Some(id), ..EventSubject::default() }, text);
+            self.record_event(EventSubject { node: Some(home), vm: Some(id), ..EventSubject::default() }, text);
         }
         Ok(ApplyOutcome::Done)
     }
@@ -122,7 +122,7 @@ impl LogEntryApplier<'_> {
         self.remove_backup_tasks_of(id);
         // The backup jobs remember its name, so that a VM that takes the name joins them.
         self.note_deleted_vm_in_jobs(id, &name);
-        self.event(EventSubject::vm(id), text);
+        self.record_event(EventSubject::vm(id), text);
         Ok(ApplyOutcome::Done)
     }
 
@@ -133,14 +133,14 @@ impl LogEntryApplier<'_> {
         if operation.ended.is_some() {
             // Storage migrations can outlast their VM's operation. Cancelling ends them, and keeps all replicas.
             let had_storage_migrations = self.keep_operation_replicas(op);
-            return if had_storage_migrations { Ok(ApplyOutcome::Done) } else { Err(Refusal::Ended(op)) };
+            return if had_storage_migrations { Ok(ApplyOutcome::Done) } else { Err(Refusal::OperationEnded(op)) };
         }
 
-        let was_cancelled = operation.cancel;
+        let was_cancelled = operation.cancel_requested;
         let is_queued = operation.is_queued();
         let (vm, vm_name, to) = match &operation.kind {
             OperationKind::Migrate { vm, vm_name, to, .. } => (*vm, vm_name.clone(), *to),
-            OperationKind::MoveVolume { volume, .. } => return self.cancel_storage_migration(*volume, op),
+            OperationKind::MigrateVolume { volume, .. } => return self.cancel_storage_migration(*volume, op),
             OperationKind::Rebuild { .. } => return self.abort_rebuild(op, None),
             OperationKind::Balance => return self.end_balance(op, OperationResult::Cancelled),
             OperationKind::Drain { node, .. } => {
@@ -162,7 +162,7 @@ impl LogEntryApplier<'_> {
         }
         if !was_cancelled {
             let text = format!("a user cancelled the migration of VM {vm_name} to {}", self.node_name(to));
-            self.event(EventSubject { node: None, vm: Some(vm), op: Some(op), ..EventSubject::default() }, text);
+            self.record_event(EventSubject { node: None, vm: Some(vm), op: Some(op), ..EventSubject::default() }, text);
         }
         Ok(ApplyOutcome::Done)
     }

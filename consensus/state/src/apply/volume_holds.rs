@@ -16,10 +16,10 @@ use crate::{
 
 /// Refuses a volume whose import was interrupted.
 pub(super) fn check_complete(volume: &Volume) -> Result<(), Refusal> {
-    if volume.incomplete {
+    if volume.import_incomplete {
         let reason = "an import into it was never finished, so its content is incomplete; import the image again, or \
                       delete the volume";
-        return Err(Refusal::volume(volume, reason));
+        return Err(Refusal::wrong_volume_state(volume, reason));
     }
     Ok(())
 }
@@ -34,10 +34,10 @@ impl LogEntryApplier<'_> {
         incarnation: Incarnation,
         purpose: VolumeHoldPurpose,
     ) -> ApplyResult {
-        let owner = Owner { node: self.proposal.by, incarnation };
+        let owner = Owner { node: self.proposal.proposer, incarnation };
         let since = self.proposal.at;
-        let volume = self.volume_at(id, expect)?;
-        if incarnation == Incarnation::default() || !self.state.is_current(owner) {
+        let volume = self.volume_at_generation(id, expect)?;
+        if incarnation == Incarnation::default() || !self.state.is_current_incarnation(owner) {
             let why = format!("{owner} is not the current incarnation of that daemon");
             return Err(Refusal::not_the_writer(volume, owner.node, why));
         }
@@ -48,19 +48,22 @@ impl LogEntryApplier<'_> {
         let volume = self.volume_mut(id)?;
         // This fences the previous holder.
         let generation = volume.bump_generation();
-        volume.holder = Some(OfflineVolumeHold { owner, purpose, since });
+        volume.hold = Some(OfflineVolumeHold { owner, purpose, since });
         if purpose == VolumeHoldPurpose::Import {
             // Only a finished import or a rollback clears this, so no VM can use a half-written disk after a crash.
-            volume.incomplete = true;
+            volume.import_incomplete = true;
         }
 
         let name = volume.name.clone();
         // Resyncs, verifications and backups block nobody, so they get no event.
         if !purpose.is_preemptible() {
             let text = format!("{} holds volume {name}: it is {}", self.node_name(owner.node), purpose.activity());
-            self.event(EventSubject { node: Some(owner.node), volume: Some(id), ..EventSubject::default() }, text);
+            self.record_event(
+                EventSubject { node: Some(owner.node), volume: Some(id), ..EventSubject::default() },
+                text,
+            );
         }
-        Ok(ApplyOutcome::Owned(generation))
+        Ok(ApplyOutcome::NewGeneration(generation))
     }
 
     /// Checks that the volume is fit for `purpose`, and that neither a VM nor another hold is in the way. A hold makes
@@ -84,16 +87,16 @@ impl LogEntryApplier<'_> {
         if let Some((_, replica)) = volume.pending_replicas().next() {
             let location = self.state.pool_location(replica.pool);
             let why = format!("its replica in {location} does not exist yet; try again in a moment");
-            return Err(Refusal::volume(volume, why));
+            return Err(Refusal::wrong_volume_state(volume, why));
         }
 
         // A backup gives way to a VM's start, but not to the maintenance that goes on under its hold anyway.
         let is_maintenance = matches!(purpose, VolumeHoldPurpose::Copy | VolumeHoldPurpose::Verify);
         // Other work may displace a resync, verification or backup, since those can start again. Any work may displace
         // an unattended hold, such as one whose daemon has exited.
-        if let Some(hold) = volume.holder
+        if let Some(hold) = volume.hold
             && (is_maintenance || !hold.purpose.is_preemptible())
-            && !self.state.is_unattended(volume)
+            && !self.state.has_replaceable_writer(volume)
         {
             return Err(self.hold_refusal(volume, hold));
         }
@@ -103,9 +106,9 @@ impl LogEntryApplier<'_> {
     /// Any incarnation of the holder's node may release it: the work of an earlier one ended with that. A hold is a
     /// node's right to write to a volume that no running VM uses. `done` is false if the work was aborted.
     pub(super) fn release_hold(&mut self, id: VolumeId, expect: Generation, done: bool) -> ApplyResult {
-        let by = self.proposal.by;
-        let volume = self.volume_at(id, expect)?;
-        let Some(hold) = volume.holder.filter(|hold| hold.owner.node == by) else {
+        let by = self.proposal.proposer;
+        let volume = self.volume_at_generation(id, expect)?;
+        let Some(hold) = volume.hold.filter(|hold| hold.owner.node == by) else {
             return Err(Refusal::not_the_writer(volume, by, "it does not hold it"));
         };
 
@@ -113,7 +116,7 @@ impl LogEntryApplier<'_> {
         // This ends the hold, and fences any of its writes that are still in flight.
         let generation = volume.bump_generation();
         if done && hold.purpose == VolumeHoldPurpose::Import {
-            volume.incomplete = false;
+            volume.import_incomplete = false;
         }
 
         let name = volume.name.clone();
@@ -121,25 +124,25 @@ impl LogEntryApplier<'_> {
         if !hold.purpose.is_preemptible() {
             let how = if done { "has finished with" } else { "aborted its work on" };
             let text = format!("{} {how} volume {name}: it was {}", self.node_name(by), hold.purpose.activity());
-            self.event(EventSubject { node: Some(by), volume: Some(id), ..EventSubject::default() }, text);
+            self.record_event(EventSubject { node: Some(by), volume: Some(id), ..EventSubject::default() }, text);
         }
-        Ok(ApplyOutcome::Owned(generation))
+        Ok(ApplyOutcome::NewGeneration(generation))
     }
 
     /// Checks that the VM that uses the volume, if any, is stopped and is to stay so.
     pub(super) fn check_vm_stopped(&self, volume: &Volume) -> Result<(), Refusal> {
-        let Some(vm) = volume.user.and_then(|vm| self.state.vms.get(&vm)) else { return Ok(()) };
+        let Some(vm) = volume.attached_vm.and_then(|vm| self.state.vms.get(&vm)) else { return Ok(()) };
         if vm.desired == DesiredVmState::Running || !matches!(vm.phase, VmOwnershipPhase::Stopped { .. }) {
             let name = &vm.spec.name;
             let reason = format!("VM {name} is using it, or is about to start; run `pollux vm stop {name}` first");
-            return Err(Refusal::volume(volume, reason));
+            return Err(Refusal::wrong_volume_state(volume, reason));
         }
         Ok(())
     }
 
     /// The hold, if its incarnation is still current.
     pub(super) fn active_hold(&self, volume: &Volume) -> Option<OfflineVolumeHold> {
-        volume.holder.filter(|hold| self.state.is_current(hold.owner))
+        volume.hold.filter(|hold| self.state.is_current_incarnation(hold.owner))
     }
 
     /// The current hold, if it must not be interrupted.
@@ -157,6 +160,6 @@ impl LogEntryApplier<'_> {
     pub(super) fn hold_refusal(&self, volume: &Volume, hold: OfflineVolumeHold) -> Refusal {
         let node = self.node_name(hold.owner.node);
         let activity = hold.purpose.activity();
-        Refusal::volume(volume, format!("{node} is {activity}; wait for that to finish"))
+        Refusal::wrong_volume_state(volume, format!("{node} is {activity}; wait for that to finish"))
     }
 }

@@ -1,7 +1,7 @@
 //! Snapshots: a volume's content at one point in time, kept as a read-only volume (docs/adr/0028).
 //!
 //! ```text
-//!   writer pauses --> Snapshot --> nodes create the copies --> KeepSnapshot --> writer resumes
+//!   writer pauses --> Snapshot --> nodes create the copies --> FinishSnapshot --> writer resumes
 //! ```
 //! A copy created after that may contain later writes. So the node that took the snapshot lists the copies that it saw
 //! created in time, and only those are kept.
@@ -45,7 +45,7 @@ pub(super) fn check_writable(volume: &Volume) -> Result<(), Refusal> {
 pub(super) fn check_not_snapshot(volume: &Volume) -> Result<(), Refusal> {
     let Some(VolumeSnapshot { label, .. }) = &volume.snapshot else { return Ok(()) };
     let reason = format!("{} is a snapshot ({label}) and read-only; clone it, and use the clone", volume.name);
-    Err(Refusal::volume(volume, reason))
+    Err(Refusal::wrong_volume_state(volume, reason))
 }
 
 /// Refuses a snapshot that was begun and never finished.
@@ -55,13 +55,13 @@ pub(super) fn check_finished(volume: &Volume) -> Result<(), Refusal> {
             "it is a snapshot that was never finished; delete it with `{}`, and take another",
             delete_command(volume)
         );
-        return Err(Refusal::volume(volume, reason));
+        return Err(Refusal::wrong_volume_state(volume, reason));
     }
     Ok(())
 }
 
 fn is_unfinished(volume: &Volume) -> bool {
-    volume.snapshot.as_ref().is_some_and(|snapshot| !snapshot.whole)
+    volume.snapshot.as_ref().is_some_and(|snapshot| !snapshot.is_finished)
 }
 
 /// The command that deletes a snapshot, whose name is that of its volume and its label.
@@ -78,11 +78,11 @@ impl LogEntryApplier<'_> {
         id: VolumeId,
         expect: Generation,
         label: &str,
-        moment: UnixMs,
+        taken_at: UnixMs,
         sources: &BTreeSet<ReplicaId>,
     ) -> ApplyResult {
         check_name("snapshot", label)?;
-        let volume = self.volume_at(id, expect)?;
+        let volume = self.volume_at_generation(id, expect)?;
         check_writable(volume)?;
         // During a restore the replicas lack some of the data.
         check_restored(volume)?;
@@ -90,39 +90,51 @@ impl LogEntryApplier<'_> {
         let name = format!("{}@{label}", volume.name);
         self.check_volume_name_free(&name)?;
         let Some(sources) = in_sync_sources(volume, sources) else {
-            return Err(Refusal::volume(volume, "its replicas have changed since; take the snapshot again"));
+            return Err(Refusal::wrong_volume_state(
+                volume,
+                "its replicas have changed since; take the snapshot again",
+            ));
         };
 
-        // The snapshot becomes `whole` when the writer confirms which copies were created before writes resumed.
-        let snapshot = VolumeSnapshot { of: id, label: label.to_string(), whole: false, generation: expect, moment };
+        // The snapshot becomes `is_finished` when the writer confirms which copies were created before writes resumed.
+        let snapshot = VolumeSnapshot {
+            source_volume: id,
+            label: label.to_string(),
+            is_finished: false,
+            generation: expect,
+            taken_at,
+        };
         let created = self.create_copy(&sources, &name, volume.size, Some(snapshot))?;
-        self.event(EventSubject::volume(created), format!("snapshot {name} is being taken"));
+        self.record_event(EventSubject::volume(created), format!("snapshot {name} is being taken"));
         Ok(ApplyOutcome::VolumeCreated(created))
     }
 
-    /// Keeps only the copies that were created while writes were paused. A later copy may contain later writes. `whole`
-    /// marks the snapshot as finished and usable.
+    /// Keeps only the copies that were created while writes were paused. A later copy may contain later writes.
+    /// `is_finished` marks the snapshot as finished and usable.
     pub(super) fn finish_snapshot(&mut self, id: VolumeId, created: &BTreeSet<ReplicaId>) -> ApplyResult {
         let volume = self.volume(id)?;
-        let Some(snapshot) = volume.snapshot.as_ref().filter(|snapshot| !snapshot.whole) else {
-            return Err(Refusal::volume(volume, "it is not a pending snapshot"));
+        let Some(snapshot) = volume.snapshot.as_ref().filter(|snapshot| !snapshot.is_finished) else {
+            return Err(Refusal::wrong_volume_state(volume, "it is not a pending snapshot"));
         };
         self.check_idle(volume)?;
         // Somebody else may have written before the last copy was made.
-        self.check_writer(self.volume_at(snapshot.of, snapshot.generation)?)?;
+        self.check_writer(self.volume_at_generation(snapshot.source_volume, snapshot.generation)?)?;
         let is_usable =
-            |id: &ReplicaId| volume.set.contains(id) && volume.replicas.get(id).is_some_and(Replica::is_healthy);
+            |id: &ReplicaId| volume.in_sync.contains(id) && volume.replicas.get(id).is_some_and(Replica::is_healthy);
         if created.is_empty() || !created.iter().all(is_usable) {
-            return Err(Refusal::volume(volume, "none of its copies was created in time; take the snapshot again"));
+            return Err(Refusal::wrong_volume_state(
+                volume,
+                "none of its copies was created in time; take the snapshot again",
+            ));
         }
 
-        let finished = VolumeSnapshot { whole: true, ..snapshot.clone() };
+        let finished = VolumeSnapshot { is_finished: true, ..snapshot.clone() };
         let name = volume.name.clone();
         let volume = self.volume_mut(id)?;
         volume.snapshot = Some(finished);
         let version = volume.remove_replicas(|id| !created.contains(&id));
-        self.event(EventSubject::volume(id), format!("snapshot {name} was taken"));
-        Ok(ApplyOutcome::Set(version))
+        self.record_event(EventSubject::volume(id), format!("snapshot {name} was taken"));
+        Ok(ApplyOutcome::NewSetVersion(version))
     }
 
     /// A new volume with a snapshot's content, in the same pools.
@@ -134,7 +146,7 @@ impl LogEntryApplier<'_> {
                 "only a snapshot can be cloned; take one first: `pollux snapshot create --volume {}`",
                 snapshot.name
             );
-            return Err(Refusal::volume(snapshot, reason));
+            return Err(Refusal::wrong_volume_state(snapshot, reason));
         }
         check_finished(snapshot)?;
         self.check_volume_name_free(name)?;
@@ -142,7 +154,7 @@ impl LogEntryApplier<'_> {
 
         let text = format!("volume {name} was created as a clone of {}", snapshot.name);
         let created = self.create_copy(&sources, name, snapshot.size, None)?;
-        self.event(EventSubject::volume(created), text);
+        self.record_event(EventSubject::volume(created), text);
         Ok(ApplyOutcome::VolumeCreated(created))
     }
 
@@ -150,14 +162,14 @@ impl LogEntryApplier<'_> {
     pub(super) fn roll_back(&mut self, volumes: &[VolumeRollback]) -> ApplyResult {
         // Everything is checked and planned first, so that a refusal changes no volume.
         let mut plans = BTreeMap::new();
-        for VolumeRollback { volume: id, expect, version, to, sources: chosen } in volumes {
+        for VolumeRollback { volume: id, expect, version, snapshot: to, sources: chosen } in volumes {
             // A rollback discards the content, so neither the writer nor the replicas may have changed since the user
             // looked.
-            self.volume_at(*id, *expect)?;
+            self.volume_at_generation(*id, *expect)?;
             let volume = self.volume_at_version(*id, *version)?;
             let snapshot = self.volume(*to)?;
-            if snapshot.snapshot.as_ref().is_none_or(|snapshot| snapshot.of != *id) {
-                return Err(Refusal::volume(snapshot, format!("it is not a snapshot of {}", volume.name)));
+            if snapshot.snapshot.as_ref().is_none_or(|snapshot| snapshot.source_volume != *id) {
+                return Err(Refusal::wrong_volume_state(snapshot, format!("it is not a snapshot of {}", volume.name)));
             }
             check_finished(snapshot)?;
             self.check_vm_stopped(volume)?;
@@ -166,7 +178,7 @@ impl LogEntryApplier<'_> {
             let (sources, empty_pools) = self.replicas_after_rollback(volume, usable_sources(snapshot, chosen)?);
             let plan = RollbackPlan { sources, empty_pools, size: snapshot.size, snapshot_name: snapshot.name.clone() };
             if plans.insert(*id, plan).is_some() {
-                return Err(Refusal::volume(volume, "it cannot be rolled back to two snapshots"));
+                return Err(Refusal::wrong_volume_state(volume, "it cannot be rolled back to two snapshots"));
             }
         }
 
@@ -186,8 +198,8 @@ impl LogEntryApplier<'_> {
         volume.replicas = clones;
         volume.size = plan.size;
         // The snapshot replaces whatever an unfinished import has left.
-        volume.incomplete = false;
-        volume.change_set(|set| *set = clone_ids);
+        volume.import_incomplete = false;
+        volume.change_in_sync_set(|set| *set = clone_ids);
         // This fences any node that still works on the old replicas.
         volume.bump_generation();
         let text = format!("volume {} was rolled back to {}", volume.name, plan.snapshot_name);
@@ -195,10 +207,10 @@ impl LogEntryApplier<'_> {
         for pool in plan.empty_pools {
             self.insert_replica(id, pool)?;
         }
-        self.keep_wanted_replicas(id, wanted);
+        self.record_missing_replicas(id, wanted);
         // The disk goes back in time, which a guest learns from a new VM generation ID.
         self.state.expire_generation_ids(id);
-        self.event(EventSubject::volume(id), text);
+        self.record_event(EventSubject::volume(id), text);
         Ok(())
     }
 
@@ -247,7 +259,7 @@ impl LogEntryApplier<'_> {
     /// before its nodes have made the copies, and needs its source until then.
     pub(super) fn check_no_pending_copies(&self, volume: &Volume) -> Result<(), Refusal> {
         let awaits_copy = |replica: &Replica| {
-            !replica.is_created && replica.copies.is_some_and(|of| volume.replicas.contains_key(&of))
+            !replica.is_created && replica.cloned_from.is_some_and(|of| volume.replicas.contains_key(&of))
         };
         let mut clones = self.state.volumes.find(VolumeTerm::AwaitsClone);
         let Some(copy) = clones.find(|clone| clone.replicas.values().any(awaits_copy)) else { return Ok(()) };
@@ -262,7 +274,7 @@ impl LogEntryApplier<'_> {
         } else {
             format!("{} is being copied from it; try again in a moment", copy.name)
         };
-        Err(Refusal::volume(volume, reason))
+        Err(Refusal::wrong_volume_state(volume, reason))
     }
 
     fn create_copy(
@@ -272,9 +284,9 @@ impl LogEntryApplier<'_> {
         size: u64,
         snapshot: Option<VolumeSnapshot>,
     ) -> Result<VolumeId, Refusal> {
-        let max = ClusterLimits::at(self.state.level).volumes;
+        let max = ClusterLimits::at_level(self.state.level).volumes;
         if self.state.volumes.len() >= max {
-            return Err(Refusal::full("volumes, snapshots included", max));
+            return Err(Refusal::limit_reached("volumes, snapshots included", max));
         }
         let replicas = self.allocate_copies(sources);
         Ok(self.new_volume(name, size, replicas, snapshot))
@@ -284,7 +296,7 @@ impl LogEntryApplier<'_> {
     fn allocate_copies(&mut self, sources: &[(ReplicaId, PoolId)]) -> BTreeMap<ReplicaId, Replica> {
         let mut copies = BTreeMap::new();
         for &(source, pool) in sources {
-            copies.insert(self.next_replica_id(), Replica { copies: Some(source), ..Replica::pending(pool) });
+            copies.insert(self.next_replica_id(), Replica { cloned_from: Some(source), ..Replica::pending(pool) });
         }
         copies
     }
@@ -292,7 +304,7 @@ impl LogEntryApplier<'_> {
 
 /// The `chosen` replicas with their pools; `None` if none was chosen, or if one is not in sync.
 fn in_sync_sources(volume: &Volume, chosen: &BTreeSet<ReplicaId>) -> Option<Vec<(ReplicaId, PoolId)>> {
-    if chosen.is_empty() || !chosen.is_subset(&volume.set) {
+    if chosen.is_empty() || !chosen.is_subset(&volume.in_sync) {
         return None;
     }
     chosen.iter().map(|id| Some((*id, volume.replicas.get(id)?.pool))).collect()
@@ -301,11 +313,11 @@ fn in_sync_sources(volume: &Volume, chosen: &BTreeSet<ReplicaId>) -> Option<Vec<
 /// Those of its `chosen` replicas of which copies can be made, with their pools.
 fn usable_sources(snapshot: &Volume, chosen: &BTreeSet<ReplicaId>) -> Result<Vec<(ReplicaId, PoolId)>, Refusal> {
     let usable = |(id, replica): &(&ReplicaId, &Replica)| {
-        chosen.contains(id) && snapshot.set.contains(id) && replica.is_healthy()
+        chosen.contains(id) && snapshot.in_sync.contains(id) && replica.is_healthy()
     };
     let sources: Vec<_> = snapshot.replicas.iter().filter(usable).map(|(id, replica)| (*id, replica.pool)).collect();
     if sources.is_empty() {
-        return Err(Refusal::volume(snapshot, "none of its replicas can be copied now"));
+        return Err(Refusal::wrong_volume_state(snapshot, "none of its replicas can be copied now"));
     }
     Ok(sources)
 }

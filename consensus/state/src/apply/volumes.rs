@@ -31,9 +31,9 @@ impl LogEntryApplier<'_> {
         check_size(size)?;
         self.check_volume_name_free(name)?;
         self.check_initial_pools(pools)?;
-        let max = ClusterLimits::at(self.state.level).volumes;
+        let max = ClusterLimits::at_level(self.state.level).volumes;
         if self.state.volumes.len() >= max {
-            return Err(Refusal::full("volumes", max));
+            return Err(Refusal::limit_reached("volumes", max));
         }
 
         let mut replicas = BTreeMap::new();
@@ -42,7 +42,7 @@ impl LogEntryApplier<'_> {
         }
         let id = self.new_volume(name, size, replicas, None);
         let text = format!("volume {name} of {} was created in {}", sized(size), self.pool_locations(pools));
-        self.event(EventSubject::volume(id), text);
+        self.record_event(EventSubject::volume(id), text);
         Ok(ApplyOutcome::VolumeCreated(id))
     }
 
@@ -71,8 +71,8 @@ impl LogEntryApplier<'_> {
     }
 
     pub(super) fn next_replica_id(&mut self) -> ReplicaId {
-        self.state.last_replica = self.state.last_replica.next();
-        self.state.last_replica
+        self.state.last_replica_id = self.state.last_replica_id.next();
+        self.state.last_replica_id
     }
 
     /// All of `replicas` are in its set; the first is the authority.
@@ -83,27 +83,27 @@ impl LogEntryApplier<'_> {
         replicas: BTreeMap<ReplicaId, Replica>,
         snapshot: Option<VolumeSnapshot>,
     ) -> VolumeId {
-        let id = self.state.last_volume.next();
-        self.state.last_volume = id;
+        let id = self.state.last_volume_id.next();
+        self.state.last_volume_id = id;
         let volume = Volume {
             id,
             name: name.to_string(),
             size,
             generation: Generation::default(),
-            user: None,
-            holder: None,
-            set: replicas.keys().copied().collect(),
-            authority: replicas.keys().next().copied().unwrap_or_default(),
+            attached_vm: None,
+            hold: None,
+            in_sync: replicas.keys().copied().collect(),
+            authoritative_replica: replicas.keys().next().copied().unwrap_or_default(),
             replicas,
-            version: 1,
-            created: self.proposal.at,
-            moving: None,
-            incomplete: false,
+            set_version: 1,
+            created_at: self.proposal.at,
+            migration: None,
+            import_incomplete: false,
             serial: None,
             rewind: None,
-            missing_replicas: 0,
+            missing_replica_count: 0,
             mismatched: BTreeSet::new(),
-            placed_by_user: None,
+            user_placement_index: None,
             named_after: None,
             restore: None,
             annotations: None,
@@ -116,7 +116,7 @@ impl LogEntryApplier<'_> {
 
     /// Nodes that see the volume gone delete their replicas of it.
     pub(super) fn delete_volume(&mut self, id: VolumeId, expect: Generation) -> ApplyResult {
-        let volume = self.volume_at(id, expect)?;
+        let volume = self.volume_at_generation(id, expect)?;
         check_not_in_image(volume)?;
         self.check_unattached(volume)?;
         self.check_idle(volume)?;
@@ -126,12 +126,12 @@ impl LogEntryApplier<'_> {
             let name = &snapshot.name;
             let command = delete_command(snapshot);
             let reason = format!("it has snapshots, such as {name}; delete them first, this one with `{command}`");
-            return Err(Refusal::volume(volume, reason));
+            return Err(Refusal::wrong_volume_state(volume, reason));
         }
 
         let text = format!("volume {} was deleted", volume.name);
         self.state.volumes.remove(&id);
-        self.event(EventSubject::volume(id), text);
+        self.record_event(EventSubject::volume(id), text);
         Ok(ApplyOutcome::Done)
     }
 
@@ -141,10 +141,10 @@ impl LogEntryApplier<'_> {
         let annotations = volume.annotations().clone().with_change(change.clone());
         annotations.validate()?;
         if !annotations.notes.is_empty() {
-            return Err(Refusal::volume(volume, "only VMs and images have notes"));
+            return Err(Refusal::wrong_volume_state(volume, "only VMs and images have notes"));
         }
-        if volume.user.is_some() && !annotations.tags.is_subset(&volume.annotations().tags) {
-            return Err(Refusal::volume(volume, "it has the tags of its VM; change those"));
+        if volume.attached_vm.is_some() && !annotations.tags.is_subset(&volume.annotations().tags) {
+            return Err(Refusal::wrong_volume_state(volume, "it has the tags of its VM; change those"));
         }
 
         self.volume_mut(id)?.annotations = annotations.boxed();
@@ -160,7 +160,7 @@ impl LogEntryApplier<'_> {
             let now = sized(volume.size);
             let requested = sized(size);
             let why = format!("its size is {now}, and {requested} is not larger; a volume can only grow");
-            return Err(Refusal::volume(volume, why));
+            return Err(Refusal::wrong_volume_state(volume, why));
         }
         // Older daemons cannot grow the disk of a running guest.
         if self.state.level >= ONLINE_GROW_SINCE {
@@ -172,68 +172,68 @@ impl LogEntryApplier<'_> {
 
         let volume = self.volume_mut(id)?;
         volume.size = size;
-        if volume.holder.is_some() {
+        if volume.hold.is_some() {
             // A holder began its work with the old size. The new generation ends its hold, such as for a resync or a
             // backup.
             volume.bump_generation();
         }
         let text = format!("volume {} was grown to {}", volume.name, sized(size));
-        self.event(EventSubject::volume(id), text);
+        self.record_event(EventSubject::volume(id), text);
         Ok(ApplyOutcome::Done)
     }
 
     /// Checks that no other copy of a running guest has this volume, since it would have the old size. A secondary
     /// applies the new size before the guest runs there.
     fn check_online_grow(&self, volume: &Volume) -> Result<(), Refusal> {
-        let Some(vm) = volume.user.and_then(|vm| self.state.vms.get(&vm)) else { return Ok(()) };
+        let Some(vm) = volume.attached_vm.and_then(|vm| self.state.vms.get(&vm)) else { return Ok(()) };
         let name = &vm.spec.name;
         if vm.spec.isos().any(|(iso, _)| iso == volume.id) {
-            return Err(Refusal::volume(volume, format!("it is an ISO in VM {name}, and cannot grow")));
+            return Err(Refusal::wrong_volume_state(volume, format!("it is an ISO in VM {name}, and cannot grow")));
         }
         if vm.phase.owner().is_some() && vm.spec.is_sata(volume.id) {
             // At the next reset of the link, Linux detaches a SATA disk whose size has changed.
             let reason = format!("it is a SATA disk, which cannot grow while its guest runs; stop VM {name} first");
-            return Err(Refusal::volume(volume, reason));
+            return Err(Refusal::wrong_volume_state(volume, reason));
         }
         if vm.pair.is_some() && self.state.level < LOCKSTEP_GROW_SINCE {
             let reason = format!(
                 "VM {name} is in lockstep, and its secondary has a disk of the old size; run `pollux vm protect \
                  {name} none`, grow the volume, and protect the VM again"
             );
-            return Err(Refusal::volume(volume, reason));
+            return Err(Refusal::wrong_volume_state(volume, reason));
         }
-        if vm.taken.is_some() {
+        if vm.takeover.is_some() {
             // The guest would be lost if its new host could not open a replica that has yet to grow.
             let reason = format!(
                 "the secondary of VM {name} has just taken over and not yet confirmed that it runs; try again in a \
                  moment"
             );
-            return Err(Refusal::volume(volume, reason));
+            return Err(Refusal::wrong_volume_state(volume, reason));
         }
         // The target of a migration has a disk of the old size. `display_phase` also shows a migration in lockstep.
         if matches!(vm.display_phase(), VmOwnershipPhase::Stopped { .. } | VmOwnershipPhase::Running { .. }) {
             return Ok(());
         }
-        Err(Refusal::volume(volume, format!("VM {name} is migrating; wait for that to finish")))
+        Err(Refusal::wrong_volume_state(volume, format!("VM {name} is migrating; wait for that to finish")))
     }
 
     /// Checks that the volume is not attached to a VM.
     pub(super) fn check_unattached(&self, volume: &Volume) -> Result<(), Refusal> {
-        let Some(vm) = volume.user.and_then(|vm| self.state.vms.get(&vm)) else { return Ok(()) };
+        let Some(vm) = volume.attached_vm.and_then(|vm| self.state.vms.get(&vm)) else { return Ok(()) };
         let vm = &vm.spec.name;
         let name = &volume.name;
         let reason = format!("it is attached to VM {vm}; detach it first: `pollux volume detach {name}`");
-        Err(Refusal::volume(volume, reason))
+        Err(Refusal::wrong_volume_state(volume, reason))
     }
 
     /// Checks that the volume is not migrating and has no hold that must not be interrupted.
     pub(super) fn check_idle(&self, volume: &Volume) -> Result<(), Refusal> {
-        if let Some(moving) = &volume.moving {
+        if let Some(moving) = &volume.migration {
             let reason = format!(
                 "operation {} is migrating one of its replicas; wait for that to finish, or cancel it",
                 moving.op
             );
-            return Err(Refusal::volume(volume, reason));
+            return Err(Refusal::wrong_volume_state(volume, reason));
         }
         self.check_not_held(volume)
     }

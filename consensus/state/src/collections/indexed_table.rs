@@ -24,7 +24,7 @@ pub struct IndexedTable<K, V: Indexed> {
     /// `None` occurs only in queries, where it sorts before all keys.
     index: OrdSet<(V::Term, Option<K>)>,
     /// The row that was last lent out by [`Self::get_mut`], with the terms that the index still has for it.
-    lent: Option<(K, Arc<[V::Term]>)>,
+    borrowed_row: Option<(K, Arc<[V::Term]>)>,
 }
 
 impl<K: Ord + Copy, V: Indexed> IndexedTable<K, V> {
@@ -36,7 +36,7 @@ impl<K: Ord + Copy, V: Indexed> IndexedTable<K, V> {
         let mut keys: Vec<K> = indexed.filter_map(|(_, key)| *key).collect();
 
         // The row that `get_mut` last lent out may have changed since it was indexed, so its own terms decide.
-        if let Some((lent, _)) = &self.lent {
+        if let Some((lent, _)) = &self.borrowed_row {
             keys.retain(|key| key != lent);
             if self.rows.get(lent).is_some_and(|row| row.terms().contains(&term)) {
                 let position = keys.partition_point(|key| key < lent);
@@ -49,12 +49,12 @@ impl<K: Ord + Copy, V: Indexed> IndexedTable<K, V> {
     /// The row with this key, for changing it. The caller may change the values by which it is indexed (its terms), so
     /// it is noted as `lent`, and reindexed later.
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
-        let is_lent = self.lent.as_ref().is_some_and(|(lent, _)| lent == key);
+        let is_lent = self.borrowed_row.as_ref().is_some_and(|(lent, _)| lent == key);
         if !is_lent {
             // Only one row may be out of step with the index.
             self.update_index();
             let indexed_terms = self.rows.get(key)?.terms();
-            self.lent = Some((*key, indexed_terms.into()));
+            self.borrowed_row = Some((*key, indexed_terms.into()));
         }
         self.rows.get_mut(key)
     }
@@ -76,7 +76,7 @@ impl<K: Ord + Copy, V: Indexed> IndexedTable<K, V> {
 
     /// Indexes the row that was lent out, which only makes queries faster.
     pub(crate) fn update_index(&mut self) {
-        if let Some((key, old)) = self.lent.take() {
+        if let Some((key, old)) = self.borrowed_row.take() {
             let new = self.rows.get(&key).map(V::terms).unwrap_or_default();
             self.reindex(key, &old, new);
         }
@@ -107,13 +107,13 @@ impl<K: Ord + Copy, V: Indexed> From<Table<K, V>> for IndexedTable<K, V> {
         let mut terms: Vec<_> = terms.collect();
         terms.sort_unstable();
         terms.dedup();
-        Self { rows, index: terms.into_iter().collect(), lent: None }
+        Self { rows, index: terms.into_iter().collect(), borrowed_row: None }
     }
 }
 
 impl<K, V: Indexed> Default for IndexedTable<K, V> {
     fn default() -> Self {
-        Self { rows: Table::default(), index: OrdSet::new(), lent: None }
+        Self { rows: Table::default(), index: OrdSet::new(), borrowed_row: None }
     }
 }
 

@@ -46,7 +46,9 @@ pub enum AccessCommand {
     /// Remove a user.
     RemoveUser { name: String },
     /// The CA certificate for the nodes' HTTPS APIs. The first one is kept, because user keys pin it.
-    OfferAuthority {
+    #[serde(rename = "OfferAuthority")]
+    #[strum(serialize = "OfferAuthority")]
+    OfferCaCertificate {
         /// As DER.
         certificate: Vec<u8>,
     },
@@ -112,7 +114,7 @@ pub struct ProviderIdentity {
     pub name: String,
     /// Those of their groups that have a role.
     pub groups: Vec<String>,
-    /// A random [`crate::access::User::key`], in case they are new.
+    /// A random [`crate::access::User::key_hash`], in case they are new.
     pub key: [u8; 32],
 }
 
@@ -126,7 +128,7 @@ impl AccessCommand {
             | Self::SetRole { scope: None, .. }
             | Self::SetKey { .. }
             | Self::RemoveUser { .. }
-            | Self::OfferAuthority { .. } => crate::feature_level::USERS_SINCE,
+            | Self::OfferCaCertificate { .. } => crate::feature_level::USERS_SINCE,
             Self::AddUser { .. }
             | Self::SetRole { .. }
             | Self::BeginSession { .. }

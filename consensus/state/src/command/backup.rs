@@ -26,7 +26,8 @@ pub enum BackupCommand {
     ChangeRepository {
         repository: RepositoryId,
         /// The settings that the proposer saw.
-        expect: Box<RepositorySettings>,
+        #[serde(rename = "expect")]
+        expected_settings: Box<RepositorySettings>,
         /// The new ones.
         settings: RepositorySettings,
     },
@@ -106,7 +107,8 @@ pub enum BackupCommand {
     AdoptBackups {
         repository: RepositoryId,
         /// The version that the inventory had before the repository was listed.
-        expect: u64,
+        #[serde(rename = "expect")]
+        expected_version: u64,
         /// The backups, with their IDs.
         backups: Vec<(u64, RecordedBackup)>,
     },
@@ -126,7 +128,8 @@ pub enum BackupCommand {
     RewindBackupJob {
         job: BackupJobId,
         /// The due time of that run.
-        expect: UnixMs,
+        #[serde(rename = "expect")]
+        expected_due_at: UnixMs,
     },
 }
 

@@ -41,7 +41,9 @@ pub enum VmCommand {
     /// The owner's next incarnation resumes the guest that the previous one left paused (safety rule 22):
     /// generation + 1. A migration in progress then fails. After a failed takeover, the previous owner's node resumes
     /// in the same way.
-    Continue {
+    #[serde(rename = "Continue")]
+    #[strum(serialize = "Continue")]
+    ResumeKeptGuest {
         vm: VmId,
         /// The current generation, at which the guest was left.
         expect: Generation,
@@ -60,10 +62,12 @@ pub enum VmCommand {
         /// The reason why it stops.
         cause: VmStopCause,
     },
-    /// Migrate a VM once the volumes in `along` are on the target and both nodes have fewer than
+    /// Migrate a VM once the volumes in `migrating_volumes` are on the target and both nodes have fewer than
     /// [`crate::limits::MIGRATIONS_PER_NODE_MAX`] active migrations: live, or only its home if it is stopped. The
-    /// proposal's ID becomes the operation's. Outcome: [`super::ApplyOutcome::Accepted`].
-    BeginMove {
+    /// proposal's ID becomes the operation's. Outcome: [`super::ApplyOutcome::OperationAccepted`].
+    #[serde(rename = "BeginMove")]
+    #[strum(serialize = "BeginMove")]
+    BeginMigration {
         vm: VmId,
         /// The generation the user saw.
         expect: Generation,
@@ -73,7 +77,8 @@ pub enum VmCommand {
         #[serde(rename = "wishes")]
         options: MigrationOptions,
         /// Volumes that migrate with it. The others stay where they are and are accessed from the target.
-        along: Vec<VolumeMigratingWithVm>,
+        #[serde(rename = "along")]
+        migrating_volumes: Vec<VolumeMigratingWithVm>,
     },
     /// The target has every byte and requests ownership: generation + 1.
     Switchover {
@@ -86,7 +91,9 @@ pub enum VmCommand {
         incarnation: Incarnation,
     },
     /// The target runs the guest: the migration is complete. The generation stays.
-    Arrived {
+    #[serde(rename = "Arrived")]
+    #[strum(serialize = "Arrived")]
+    CompleteMigration {
         vm: VmId,
         /// The operation it belongs to.
         op: OpId,
@@ -97,8 +104,10 @@ pub enum VmCommand {
     },
     /// The target owns the VM but cannot run it, and hands it back to the source: generation + 1. Also proposed by a
     /// later incarnation of the target, whose copy died with the earlier one. If a secondary proposes it after a failed
-    /// takeover, the generation stays, and the previous owner's node may [`Self::Continue`].
-    GiveBack {
+    /// takeover, the generation stays, and the previous owner's node may [`Self::ResumeKeptGuest`].
+    #[serde(rename = "GiveBack")]
+    #[strum(serialize = "GiveBack")]
+    HandBack {
         vm: VmId,
         /// The operation it belongs to, or the pair.
         op: OpId,
@@ -107,7 +116,9 @@ pub enum VmCommand {
         reason: String,
     },
     /// Abort the migration; the source remains the owner. Proposed by source or target.
-    AbortMove {
+    #[serde(rename = "AbortMove")]
+    #[strum(serialize = "AbortMove")]
+    AbortMigration {
         vm: VmId,
         /// The operation it belongs to.
         op: OpId,
@@ -127,7 +138,9 @@ pub enum VmCommand {
     /// A named operator declares that the owner's host is off, and the guest with it: the VM has no owner,
     /// generation + 1. Its desired state becomes stopped, and a person decides where to start it next. The leader
     /// accepts this only while it considers that host's daemon dead.
-    ReleaseLost {
+    #[serde(rename = "ReleaseLost")]
+    #[strum(serialize = "ReleaseLost")]
+    ReleaseFromLostHost {
         vm: VmId,
         /// The generation the operator saw.
         expect: Generation,
@@ -135,7 +148,9 @@ pub enum VmCommand {
         operator: String,
     },
     /// Set the VM's protection mode.
-    Protect {
+    #[serde(rename = "Protect")]
+    #[strum(serialize = "Protect")]
+    SetProtection {
         vm: VmId,
         protection: Protection,
         /// Limits to lockstep.
@@ -153,7 +168,9 @@ pub enum VmCommand {
     },
     /// The secondary has a complete epoch, and the owner holds the guest's output since then: generation + 1. From here
     /// on no output leaves before the secondary has its epoch, and the secondary may take over.
-    Paired {
+    #[serde(rename = "Paired")]
+    #[strum(serialize = "Paired")]
+    ActivatePair {
         vm: VmId,
         /// The pair.
         op: OpId,
@@ -184,7 +201,9 @@ pub enum VmCommand {
     /// The guest is paused, all its output is released, and both secondary and successor have its complete state: the
     /// successor assumes its role, generation + 1. Proposed by the owner. The proposal's ID becomes that of the new
     /// pair, which protects immediately.
-    Regroup {
+    #[serde(rename = "Regroup")]
+    #[strum(serialize = "Regroup")]
+    PromoteSuccessor {
         vm: VmId,
         /// The succession.
         op: OpId,
@@ -192,7 +211,9 @@ pub enum VmCommand {
         expect: Generation,
     },
     /// Abort the succession; the pair stays as it is. Proposed by the owner or the successor.
-    CallOff {
+    #[serde(rename = "CallOff")]
+    #[strum(serialize = "CallOff")]
+    AbortSuccession {
         vm: VmId,
         /// The succession.
         op: OpId,
@@ -209,7 +230,9 @@ pub enum VmCommand {
     },
     /// The owner of a protected VM runs it under a lease from here on (safety rule 6). After a takeover every new owner
     /// proposes this once the guest runs; the previous one then discards its copy.
-    Leased {
+    #[serde(rename = "Leased")]
+    #[strum(serialize = "Leased")]
+    CommitToLease {
         vm: VmId,
         /// The generation the owner knows.
         expect: Generation,
@@ -219,7 +242,9 @@ pub enum VmCommand {
     /// The owner's host, or the home of a VM due to start, is unresponsive and its lease has expired: the VM is started
     /// on `to`. The generation rises by one if the VM had an owner. The leader accepts this only once all leases that
     /// it granted to the owner have expired.
-    Restart {
+    #[serde(rename = "Restart")]
+    #[strum(serialize = "Restart")]
+    RestartElsewhere {
         vm: VmId,
         /// The generation the leader knows.
         expect: Generation,
@@ -228,11 +253,13 @@ pub enum VmCommand {
         /// The term in which the leader waited for the lease to expire. The leader fills this in itself.
         term: u64,
         /// The time that passed until then, for display.
-        #[serde(default, skip_serializing_if = "MeasuredHaRestartDelays::is_unknown")]
-        silence: MeasuredHaRestartDelays,
+        #[serde(rename = "silence", default, skip_serializing_if = "MeasuredHaRestartDelays::is_unknown")]
+        delays: MeasuredHaRestartDelays,
     },
     /// Set the VM's affinity rules. They take effect when it is next started, migrated or balanced.
-    Place {
+    #[serde(rename = "Place")]
+    #[strum(serialize = "Place")]
+    SetAffinity {
         vm: VmId,
         /// The affinity rules.
         placement: AffinityRules,
@@ -246,7 +273,9 @@ pub enum VmCommand {
         force: bool,
     },
     /// The owner reports that the guest's watchdog has expired. The VM restarts as by a forced [`Self::Reboot`].
-    Hung {
+    #[serde(rename = "Hung")]
+    #[strum(serialize = "Hung")]
+    ReportHang {
         vm: VmId,
         /// The generation the owner knows.
         expect: Generation,
@@ -273,10 +302,13 @@ pub enum VmCommand {
     },
     /// `by`, which took over or restarted the VM of a failed host, has seen output from the guest. Informational only,
     /// so it compares no generation.
-    Survived {
+    #[serde(rename = "Survived")]
+    #[strum(serialize = "Survived")]
+    EndOutage {
         vm: VmId,
         /// The breakdown of the outage.
-        parts: OutageBreakdown,
+        #[serde(rename = "parts")]
+        breakdown: OutageBreakdown,
     },
 }
 
@@ -286,34 +318,34 @@ impl VmCommand {
     pub(super) fn expected_generation(&self) -> Option<(VmId, Generation)> {
         match self {
             Self::Claim { vm, expect, .. }
-            | Self::Continue { vm, expect, .. }
+            | Self::ResumeKeptGuest { vm, expect, .. }
             | Self::Release { vm, expect, .. }
-            | Self::BeginMove { vm, expect, .. }
+            | Self::BeginMigration { vm, expect, .. }
             | Self::Switchover { vm, expect, .. }
-            | Self::Arrived { vm, expect, .. }
-            | Self::GiveBack { vm, expect, .. }
-            | Self::AbortMove { vm, expect, .. }
+            | Self::CompleteMigration { vm, expect, .. }
+            | Self::HandBack { vm, expect, .. }
+            | Self::AbortMigration { vm, expect, .. }
             | Self::TakeBack { vm, expect, .. }
-            | Self::ReleaseLost { vm, expect, .. }
+            | Self::ReleaseFromLostHost { vm, expect, .. }
             | Self::BeginPair { vm, expect, .. }
-            | Self::Paired { vm, expect, .. }
+            | Self::ActivatePair { vm, expect, .. }
             | Self::TakeOver { vm, expect, .. }
             | Self::EndPair { vm, expect, .. }
-            | Self::Regroup { vm, expect, .. }
-            | Self::CallOff { vm, expect, .. }
+            | Self::PromoteSuccessor { vm, expect, .. }
+            | Self::AbortSuccession { vm, expect, .. }
             | Self::DismissSecondary { vm, expect }
-            | Self::Leased { vm, expect, .. }
-            | Self::Restart { vm, expect, .. }
-            | Self::Hung { vm, expect, .. }
+            | Self::CommitToLease { vm, expect, .. }
+            | Self::RestartElsewhere { vm, expect, .. }
+            | Self::ReportHang { vm, expect, .. }
             | Self::Plug { vm, expect, .. }
             | Self::Unplug { vm, expect, .. } => Some((*vm, *expect)),
             Self::SetDesired { .. }
             | Self::DeleteVm { .. }
-            | Self::Protect { .. }
-            | Self::Place { .. }
+            | Self::SetProtection { .. }
+            | Self::SetAffinity { .. }
             | Self::ChangeVm { .. }
             | Self::Reboot { .. }
-            | Self::Survived { .. } => None,
+            | Self::EndOutage { .. } => None,
         }
     }
 
@@ -329,43 +361,45 @@ impl VmCommand {
             Self::Plug { device: HotpluggableDevice::Nic(nic), .. } if nic.has_vlans() => VLANS_SINCE,
             Self::Plug { device: HotpluggableDevice::Iso(..), .. }
             | Self::Unplug { device: HotpluggableDevice::Iso(..), .. } => SCREENS_SINCE,
-            Self::Regroup { .. } | Self::CallOff { .. } | Self::DismissSecondary { .. } => SUCCESSORS_SINCE,
-            Self::Hung { .. } => WATCHDOGS_SINCE,
-            Self::Survived { .. } => FAILOVERS_SINCE,
+            Self::PromoteSuccessor { .. } | Self::AbortSuccession { .. } | Self::DismissSecondary { .. } => {
+                SUCCESSORS_SINCE
+            }
+            Self::ReportHang { .. } => WATCHDOGS_SINCE,
+            Self::EndOutage { .. } => FAILOVERS_SINCE,
             // Level 4 brought reboots and hotplug, level 3 restart protection and affinity rules, and level 2 lockstep.
             Self::Reboot { .. } | Self::Plug { .. } | Self::Unplug { .. } => 4,
-            Self::Protect { protection: Protection::Restart, .. }
-            | Self::Leased { .. }
-            | Self::Restart { .. }
-            | Self::Continue { .. }
-            | Self::Place { .. } => 3,
-            Self::Protect { .. }
+            Self::SetProtection { protection: Protection::Restart, .. }
+            | Self::CommitToLease { .. }
+            | Self::RestartElsewhere { .. }
+            | Self::ResumeKeptGuest { .. }
+            | Self::SetAffinity { .. } => 3,
+            Self::SetProtection { .. }
             | Self::BeginPair { .. }
-            | Self::Paired { .. }
+            | Self::ActivatePair { .. }
             | Self::TakeOver { .. }
             | Self::EndPair { .. } => 2,
             Self::SetDesired { .. }
             | Self::DeleteVm { .. }
             | Self::Claim { .. }
             | Self::Release { .. }
-            | Self::BeginMove { .. }
+            | Self::BeginMigration { .. }
             | Self::Switchover { .. }
-            | Self::Arrived { .. }
-            | Self::GiveBack { .. }
-            | Self::AbortMove { .. }
+            | Self::CompleteMigration { .. }
+            | Self::HandBack { .. }
+            | Self::AbortMigration { .. }
             | Self::TakeBack { .. }
-            | Self::ReleaseLost { .. } => 0,
+            | Self::ReleaseFromLostHost { .. } => 0,
         }
     }
 
     /// The migration or succession that this is a step of, if any; or the pair whose takeover failed.
     pub(super) fn migration_op(&self) -> Option<OpId> {
         let (Self::Switchover { op, .. }
-        | Self::Arrived { op, .. }
-        | Self::GiveBack { op, .. }
-        | Self::AbortMove { op, .. }
-        | Self::Regroup { op, .. }
-        | Self::CallOff { op, .. }) = self
+        | Self::CompleteMigration { op, .. }
+        | Self::HandBack { op, .. }
+        | Self::AbortMigration { op, .. }
+        | Self::PromoteSuccessor { op, .. }
+        | Self::AbortSuccession { op, .. }) = self
         else {
             return None;
         };

@@ -26,16 +26,19 @@ pub enum VolumeCommand {
         label: String,
         /// Replicas that are up to date at this moment.
         sources: BTreeSet<ReplicaId>,
-        /// The time: see [`crate::volume::VolumeSnapshot::moment`].
+        /// The time: see [`crate::volume::VolumeSnapshot::taken_at`].
         moment: UnixMs,
     },
     /// The node that took a snapshot confirms the copies created before writes resumed; the others are dropped.
-    /// Outcome: [`super::ApplyOutcome::Set`].
-    KeepSnapshot {
+    /// Outcome: [`super::ApplyOutcome::NewSetVersion`].
+    #[serde(rename = "KeepSnapshot")]
+    #[strum(serialize = "KeepSnapshot")]
+    FinishSnapshot {
         /// The snapshot.
         volume: VolumeId,
         /// Its replicas that were created in time.
-        made: BTreeSet<ReplicaId>,
+        #[serde(rename = "made")]
+        created_replicas: BTreeSet<ReplicaId>,
     },
     /// A new volume with the content of a snapshot. Outcome: [`super::ApplyOutcome::VolumeCreated`].
     CloneVolume {
@@ -97,8 +100,10 @@ pub enum VolumeCommand {
         version: u64,
     },
     /// An operator declares the nodes or disks of the in-sync set permanently lost: a stale replica becomes the only
-    /// one, and all others are dropped. Outcome: [`super::ApplyOutcome::Set`].
-    AcceptReplica {
+    /// one, and all others are dropped. Outcome: [`super::ApplyOutcome::NewSetVersion`].
+    #[serde(rename = "AcceptReplica")]
+    #[strum(serialize = "AcceptReplica")]
+    ForceStaleReplica {
         volume: VolumeId,
         replica: ReplicaId,
         /// The volume's generation that the operator saw.
@@ -109,7 +114,7 @@ pub enum VolumeCommand {
         operator: String,
     },
     /// The writer removes a replica from the set: version + 1. The version rises even if the replica was not in the
-    /// set, which voids a pending `JoinSet` of unknown outcome. Outcome: [`super::ApplyOutcome::Set`].
+    /// set, which voids a pending `JoinSet` of unknown outcome. Outcome: [`super::ApplyOutcome::NewSetVersion`].
     LeaveSet {
         volume: VolumeId,
         replica: ReplicaId,
@@ -121,7 +126,7 @@ pub enum VolumeCommand {
         why: String,
     },
     /// The writer reports that a replica has every acknowledged write; it is in the set from here on: version + 1.
-    /// Outcome: [`super::ApplyOutcome::Set`].
+    /// Outcome: [`super::ApplyOutcome::NewSetVersion`].
     JoinSet {
         volume: VolumeId,
         replica: ReplicaId,
@@ -147,7 +152,7 @@ pub enum VolumeCommand {
         expect: Generation,
     },
     /// `by` takes a volume to work on it while no VM runs with it: generation + 1. Outcome:
-    /// [`super::ApplyOutcome::Owned`].
+    /// [`super::ApplyOutcome::NewGeneration`].
     HoldVolume {
         volume: VolumeId,
         /// The volume's generation as `by` knows it.
@@ -156,8 +161,11 @@ pub enum VolumeCommand {
         incarnation: Incarnation,
         purpose: VolumeHoldPurpose,
     },
-    /// `by`, which held the volume, has finished its work: generation + 1. Outcome: [`super::ApplyOutcome::Owned`].
-    DropVolume {
+    /// `by`, which held the volume, has finished its work: generation + 1. Outcome:
+    /// [`super::ApplyOutcome::NewGeneration`].
+    #[serde(rename = "DropVolume")]
+    #[strum(serialize = "DropVolume")]
+    ReleaseHold {
         volume: VolumeId,
         /// The generation that the hold made.
         expect: Generation,
@@ -165,15 +173,18 @@ pub enum VolumeCommand {
         done: bool,
     },
     /// Replace `from` by a new replica in `pool`. The proposal's id becomes the operation's. Outcome:
-    /// [`super::ApplyOutcome::Accepted`].
-    BeginVolumeMove {
+    /// [`super::ApplyOutcome::OperationAccepted`].
+    #[serde(rename = "BeginVolumeMove")]
+    #[strum(serialize = "BeginVolumeMove")]
+    BeginStorageMigration {
         volume: VolumeId,
         /// The replica that is replaced.
         from: ReplicaId,
         /// The pool that gets the new replica.
         pool: PoolId,
         /// Time for which the old replica is kept after the digests matched, in milliseconds.
-        keep_ms: u64,
+        #[serde(rename = "keep_ms")]
+        retention_ms: u64,
         /// The version of the set that the user saw.
         version: u64,
         /// Limit on the copying rate, in bytes per second: see [`crate::limits::BANDWIDTH`]. `None`: as fast as the
@@ -181,7 +192,9 @@ pub enum VolumeCommand {
         bandwidth: Option<u64>,
     },
     /// The writer has compared the new replica of a storage migration with another one of the set.
-    Compared {
+    #[serde(rename = "Compared")]
+    #[strum(serialize = "Compared")]
+    RecordComparison {
         volume: VolumeId,
         /// The operation it belongs to.
         op: OpId,
@@ -193,17 +206,19 @@ pub enum VolumeCommand {
         comparison: ReplicaDigestComparison,
     },
     /// Remove the old replica of a storage migration: version + 1. The proposer has waited for the retention time.
-    EndVolumeMove {
+    #[serde(rename = "EndVolumeMove")]
+    #[strum(serialize = "EndVolumeMove")]
+    EndStorageMigration {
         volume: VolumeId,
         op: OpId,
         /// The set's version as the proposer knows it.
         version: u64,
     },
     /// Rebuild a lost replica in `pool`. The proposal's id becomes the operation's. Outcome:
-    /// [`super::ApplyOutcome::Accepted`].
+    /// [`super::ApplyOutcome::OperationAccepted`].
     BeginRebuild {
         volume: VolumeId,
-        /// The lost replica; `None`: one of [`crate::volume::Volume::missing_replicas`].
+        /// The lost replica; `None`: one of [`crate::volume::Volume::missing_replica_count`].
         from: Option<ReplicaId>,
         /// The pool that gets the new replica.
         pool: PoolId,
@@ -253,29 +268,29 @@ impl VolumeCommand {
             Self::DeleteVolume { volume, expect }
             | Self::LeaveSet { volume, generation: expect, .. }
             | Self::JoinSet { volume, generation: expect, .. }
-            | Self::Compared { volume, generation: expect, .. }
+            | Self::RecordComparison { volume, generation: expect, .. }
             | Self::ReportMismatch { volume, generation: expect, .. }
             | Self::AttachVolume { volume, expect, .. }
             | Self::DetachVolume { volume, expect, .. }
             | Self::HoldVolume { volume, expect, .. }
-            | Self::AcceptReplica { volume, expect, .. }
+            | Self::ForceStaleReplica { volume, expect, .. }
             | Self::Snapshot { volume, expect, .. }
-            | Self::DropVolume { volume, expect, .. } => Some((*volume, *expect)),
+            | Self::ReleaseHold { volume, expect, .. } => Some((*volume, *expect)),
             Self::GrowVolume { .. }
             | Self::RenameVolume { .. }
             | Self::SetSerial { .. }
             | Self::AnnotateVolume { .. }
-            | Self::KeepSnapshot { .. }
+            | Self::FinishSnapshot { .. }
             | Self::CloneVolume { .. }
             | Self::ReplicaMade { .. }
             | Self::ReplicaFailed { .. }
             | Self::AddReplica { .. }
             | Self::RemoveReplica { .. }
-            | Self::BeginVolumeMove { .. }
+            | Self::BeginStorageMigration { .. }
             | Self::BeginRebuild { .. }
             | Self::AbortRebuild { .. }
             | Self::SetReplicaCount { .. }
-            | Self::EndVolumeMove { .. } => None,
+            | Self::EndStorageMigration { .. } => None,
         }
     }
 }

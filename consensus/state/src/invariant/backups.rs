@@ -24,9 +24,9 @@ impl ClusterState {
             let repository = self.backups.repositories.get(&job.settings.repository);
             let is_writable = repository.is_some_and(|repository| !repository.settings.read_only);
             require(is_writable, "a backup job has a writable repository", || job.name.clone())?;
-            // `last_due` is when the job's last run was due. The job returns to one of `earlier_dues` if a wrong clock
-            // has set it, so they must be in order.
-            let is_ordered = job.earlier_dues.iter().chain([&job.last_due]).is_sorted();
+            // `last_due_at` is when the job's last run was due. The job returns to one of `earlier_due_times` if a
+            // wrong clock has set it, so they must be in order.
+            let is_ordered = job.earlier_due_times.iter().chain([&job.last_due_at]).is_sorted();
             require(is_ordered, "a backup job's due times rise", || job.name.clone())?;
         }
 
@@ -34,7 +34,7 @@ impl ClusterState {
             let name = || volume.name.clone();
             require(has_repository(&restore.repository), "a restore's repository exists", name)?;
             // The replicas still lack data, so a secondary or a snapshot would get an incomplete disk.
-            let is_paired = volume.user.and_then(|vm| self.vms.get(&vm)).is_some_and(|vm| vm.pair.is_some());
+            let is_paired = volume.attached_vm.and_then(|vm| self.vms.get(&vm)).is_some_and(|vm| vm.pair.is_some());
             let is_copied = self.snapshots_of(volume.id).next().is_some();
             require(!is_paired && !is_copied, "a volume that is being restored has no secondary or snapshot", name)?;
         }
@@ -47,10 +47,11 @@ impl ClusterState {
             require(!self.vms.contains_key(id), "a deleted VM does not exist", || id.to_string())?;
         }
         for volume in self.recycle_bin.volumes.values().map(|deleted| &deleted.object) {
-            // It has no VM (`user`), and no node works on it (`holder`).
-            let is_unused = !self.volumes.contains_key(&volume.id) && volume.user.is_none() && volume.holder.is_none();
+            // It has no VM (`attached_vm`), and no node works on it (`hold`).
+            let is_unused =
+                !self.volumes.contains_key(&volume.id) && volume.attached_vm.is_none() && volume.hold.is_none();
             // Undeleting it needs an in-sync replica, and the pools of all replicas.
-            let is_stored = !volume.set.is_empty()
+            let is_stored = !volume.in_sync.is_empty()
                 && volume.replicas.values().all(|replica| self.pools.contains_key(&replica.pool));
             require(is_unused && is_stored, "a deleted volume is unused, and its pools exist", || volume.name.clone())?;
         }
@@ -65,7 +66,9 @@ pub(super) fn check_backups(
     for (old, restore) in before.restoring_volumes() {
         let Some(new) = after.volumes.get(&old.id).filter(|new| new.restore != old.restore) else { continue };
         let is_from_writer = proposal.command.expected_volume_generation() == Some((old.id, old.generation))
-            && before.writer(old).is_some_and(|writer| writer.node == proposal.by && before.is_current(writer));
+            && before
+                .writer(old)
+                .is_some_and(|writer| writer.node == proposal.proposer && before.is_current_incarnation(writer));
         // The guest may write to a part once it is no longer `missing`. If that part were listed again, the restore
         // would overwrite the guest's data (safety rule 33).
         let has_shrunk = new.restore.as_ref().is_none_or(|new| new.missing.is_subset(&restore.missing));
@@ -75,7 +78,7 @@ pub(super) fn check_backups(
 
     // Only a scheduled run has a due time. Proposing the same one again must not start a second run.
     if let Command::Backup(BackupCommand::BeginBackupRun { job, due: Some(due) }) = &proposal.command {
-        let is_new = before.backups.jobs.get(job).is_some_and(|job| job.last_due < *due);
+        let is_new = before.backups.jobs.get(job).is_some_and(|job| job.last_due_at < *due);
         require(is_new, "a backup job runs once for each due time", || due.to_string())?;
     }
 

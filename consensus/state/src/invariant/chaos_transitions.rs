@@ -42,13 +42,14 @@ pub(super) fn check_chaos(
 
             let until = proposal.at.saturating_add(*ms);
             let is_as_proposed =
-                new.fault.as_ref().is_some_and(|fault| fault.node == proposal.by && fault.until == until);
-            let faults_left = |chaos: &ChaosState| chaos.permission.as_ref().map_or(0, |permission| permission.left);
+                new.fault.as_ref().is_some_and(|fault| fault.node == proposal.proposer && fault.until == until);
+            let faults_left =
+                |chaos: &ChaosState| chaos.permission.as_ref().map_or(0, |permission| permission.faults_left);
             // Each fault uses up one of those that the permission allows.
             is_as_proposed && FAULT_MS.contains(ms) && faults_left(new) + 1 == faults_left(old)
         }
         ChaosCommand::EndFault { fault: id, .. } => {
-            let is_own = old.fault.as_ref().is_some_and(|fault| fault.id == *id && fault.node == proposal.by);
+            let is_own = old.fault.as_ref().is_some_and(|fault| fault.id == *id && fault.node == proposal.proposer);
             is_own && new.fault.is_none() && old.permission == new.permission
         }
         ChaosCommand::AbortFaults { .. } => {
@@ -62,7 +63,7 @@ pub(super) fn check_chaos(
 
 fn was_permitted(chaos: &ChaosState, proposal: &Proposal, under: OpId, kind: FaultKind) -> bool {
     chaos.permission.as_ref().is_some_and(|permission| {
-        let covers = permission.nodes.contains(&proposal.by) && permission.kinds.contains(&kind);
-        permission.id == under && proposal.at < permission.until && permission.left > 0 && covers
+        let covers = permission.nodes.contains(&proposal.proposer) && permission.kinds.contains(&kind);
+        permission.id == under && proposal.at < permission.until && permission.faults_left > 0 && covers
     })
 }

@@ -12,12 +12,12 @@ use crate::{
     id::{Generation, Incarnation, Owner},
     limits::{
         BACKUP_TASKS_MAX, EVENTS_MAX, MIGRATIONS_PER_NODE_MAX, NODES_MAX, OPERATIONS_WITH_RESERVES_MAX, OUTCOMES_MAX,
-        POOLS_MAX, REMOVED_MAX, TOKENS_MAX, VMS_MAX, VOLUMES_MAX,
+        POOLS_MAX, REMOVED_NODES_MAX, TOKENS_MAX, VMS_MAX, VOLUMES_MAX,
     },
     operation::{Operation, OperationKind},
     vm::{
         PairRole, Vm,
-        VmOwnershipPhase::{Arriving, Moving, Running, Stopped},
+        VmOwnershipPhase::{Migrating, Running, Stopped, SwitchedOver},
         VmStopCause,
     },
     volume::Volume,
@@ -51,7 +51,7 @@ impl ClusterState {
         // Deleted VMs and volumes count for as long as they are in the recycle bin.
         let sizes = [
             ("nodes", self.nodes.len(), NODES_MAX),
-            ("removed nodes", self.removed.len(), REMOVED_MAX),
+            ("removed nodes", self.removed_nodes.len(), REMOVED_NODES_MAX),
             ("tokens", self.tokens.len(), TOKENS_MAX),
             ("VMs", self.vms.len() + self.recycle_bin.vms.len(), VMS_MAX),
             ("operations", self.operations.len(), OPERATIONS_WITH_RESERVES_MAX),
@@ -91,19 +91,19 @@ impl ClusterState {
 
         // IDs count up from 1. One above the counter would be issued a second time (safety rule 19).
         let last = self.nodes.keys().next_back().copied();
-        let is_issued = last.is_some_and(|last| last <= self.last_node);
-        require(is_issued, "a cluster has a node, and no ID above the last issued", || self.last_node.to_string())?;
+        let is_issued = last.is_some_and(|last| last <= self.last_node_id);
+        require(is_issued, "a cluster has a node, and no ID above the last issued", || self.last_node_id.to_string())?;
 
         // A node keeps the default incarnation until its daemon first starts, and has reported no level until then.
         let started = self.nodes.values().filter(|node| node.incarnation != Incarnation::default());
         for node in started {
-            let understands = node.facts.level() >= self.level;
+            let understands = node.capabilities.level() >= self.level;
             require(understands, "every started node supports the cluster's level", || node.name.clone())?;
         }
 
-        for (id, removed) in self.removed.iter() {
+        for (id, removed) in self.removed_nodes.iter() {
             require(self.is_removed(*id), "a removed node is not a member", || removed.name.clone())?;
-            let is_reused = self.nodes.values().any(|node| node.key == removed.key);
+            let is_reused = self.nodes.values().any(|node| node.key_hash == removed.key_hash);
             require(!is_reused, "the key of a removed node is never reused", || removed.name.clone())?;
         }
         for (id, node) in self.nodes.iter() {
@@ -113,9 +113,9 @@ impl ClusterState {
         // A joiner whose reply was lost may present its token again, so the token remembers the key and ID of that
         // node.
         for token in self.tokens.values() {
-            let Some((key, user)) = token.used else { continue };
+            let Some((key, user)) = token.used_by else { continue };
             let names_user = match self.nodes.get(&user) {
-                Some(node) => node.key == key && node.name == token.node_name,
+                Some(node) => node.key_hash == key && node.name == token.node_name,
                 None => self.is_removed(user),
             };
             require(names_user, "a used token names the node that used it", || token.node_name.clone())?;
@@ -133,8 +133,8 @@ impl ClusterState {
             let has_vms = self.vms.values().any(is_on_node);
             let has_pools = self.pools.values().any(|pool| pool.node == node.id);
             let rule = "a witness has no VMs, no pools and not the CA's key";
-            // On a node, `authority` means that it holds the CA key.
-            require(!has_vms && !has_pools && !node.authority, rule, || node.name.clone())?;
+            // On a node, `holds_ca_key` means that it holds the CA key.
+            require(!has_vms && !has_pools && !node.holds_ca_key, rule, || node.name.clone())?;
         }
         Ok(())
     }
@@ -145,7 +145,7 @@ impl ClusterState {
         let mut keys = BTreeSet::new();
         for node in self.nodes.values() {
             require(names.insert(&node.name), "names of nodes are unique", || node.name.clone())?;
-            require(keys.insert(&node.key), "keys of nodes are unique", || node.name.clone())?;
+            require(keys.insert(&node.key_hash), "keys of nodes are unique", || node.name.clone())?;
         }
 
         let mut names = BTreeSet::new();
@@ -154,7 +154,7 @@ impl ClusterState {
             require(names.insert(&vm.spec.name), "names of VMs are unique", || vm.spec.name.clone())?;
             // `next` holds the settings for the VM's next start. Its addresses are reserved too, and usually repeat the
             // current ones, so each VM's are collected in a set first.
-            let nics = vm.spec.nics.iter().chain(vm.next.iter().flat_map(|next| &next.nics));
+            let nics = vm.spec.nics.iter().chain(vm.next_spec.iter().flat_map(|next| &next.nics));
             // A disconnected NIC, as in a restore test, is on no bridge and may share its address with another VM's.
             let own_macs: BTreeSet<_> = nics.filter(|nic| !nic.disconnected).map(|nic| nic.mac).collect();
             for mac in own_macs {
@@ -171,12 +171,12 @@ impl ClusterState {
 
         let name = || describe_vm(vm);
         // IDs count up from 1. One above the counter would be issued a second time (safety rule 19).
-        let is_keyed = self.vms.get(&vm.id) == Some(vm) && vm.id.0 > 0 && vm.id <= self.last_vm;
+        let is_keyed = self.vms.get(&vm.id) == Some(vm) && vm.id.0 > 0 && vm.id <= self.last_vm_id;
         require(is_keyed, "a VM is keyed by its ID, which is not above the last issued", name)?;
         require(vm.spec.validate().is_ok(), "a VM has a valid specification", name)?;
         // `next` replaces the specification when this run ends. These settings change at once, so both must have them,
         // or the replacement would undo the change.
-        if let Some(next) = &vm.next {
+        if let Some(next) = &vm.next_spec {
             let agrees = next.name == vm.spec.name
                 && next.autostart == vm.spec.autostart
                 && next.priority == vm.spec.priority
@@ -185,15 +185,19 @@ impl ClusterState {
             require(agrees && next.validate().is_ok(), rule, name)?;
         }
 
-        // `taken` is set from a takeover until the guest runs on the new owner. The VM may still go back to the
+        // `takeover` is set from a takeover until the guest runs on the new owner. The VM may still go back to the
         // previous one.
         let runs_alone = matches!(vm.phase, Running { .. }) && vm.pair.is_none();
-        require(vm.taken.is_none() || runs_alone, "no pair or migration starts before a takeover is complete", name)?;
-        let has_pending = vm.next.is_some() || vm.reboot.is_some();
+        require(
+            vm.takeover.is_none() || runs_alone,
+            "no pair or migration starts before a takeover is complete",
+            name,
+        )?;
+        let has_pending = vm.next_spec.is_some() || vm.pending_reboot.is_some();
         require(!has_pending || vm.phase.owner().is_some(), "only a running VM has a pending change or reboot", name)?;
         require(self.nodes.contains_key(&vm.home), "a VM's home is a member", name)?;
         // The first start gives the VM an owner, which raises the generation.
-        let never_ran = vm.phase == Stopped { cause: VmStopCause::New };
+        let never_ran = vm.phase == Stopped { cause: VmStopCause::NeverStarted };
         let rule = "a VM is at generation 0 exactly if it never ran";
         require(never_ran == (vm.generation == Generation(0)), rule, name)?;
 
@@ -218,7 +222,7 @@ impl ClusterState {
         let name = || describe_vm(vm);
         let Some(owner) = vm.phase.owner() else { return Ok(()) };
         // A daemon that has restarted stays the owner, under its old incarnation, until an entry changes that.
-        require(self.has_existed(owner), "an owner is a past or current incarnation of its node", name)?;
+        require(self.is_known_incarnation(owner), "an owner is a past or current incarnation of its node", name)?;
         let Some((op, from, to)) = vm.phase.migration() else {
             return require(owner.node == vm.home, "a running VM that is not migrating is on its home", name);
         };
@@ -227,7 +231,7 @@ impl ClusterState {
         require(from.node == vm.home, "a migrating VM's home is the source", name)?;
         require(from.node != to.node, "a migration's source and target differ", name)?;
         let rule = "a migration's source and target are incarnations that have existed";
-        require(self.has_existed(from) && self.has_existed(to), rule, name)?;
+        require(self.is_known_incarnation(from) && self.is_known_incarnation(to), rule, name)?;
 
         let operation = self.operations.get(&op);
         let is_active = operation.is_some_and(|operation| operation.ended.is_none());
@@ -243,29 +247,30 @@ impl ClusterState {
     fn check_successor(&self, vm: &Vm) -> CheckResult {
         let Some(successor) = vm.successor else { return Ok(()) };
         let name = || format!("VM {}: {successor:?}", vm.spec.name);
-        // A lockstep VM stays `Running` even while it migrates. `taken` marks an unfinished takeover, which excludes
+        // A lockstep VM stays `Running` even while it migrates. `takeover` marks an unfinished takeover, which excludes
         // that.
-        let runs = matches!(vm.phase, Running { .. }) && vm.taken.is_none();
+        let runs = matches!(vm.phase, Running { .. }) && vm.takeover.is_none();
         require(runs, "only a VM that runs has a successor", name)?;
         // Replacing the owner is a migration, and has an operation. Replacing the secondary has none.
         let operation = self.operations.get(&successor.op);
-        let is_migrating = operation.is_some_and(|operation| operation.begun.is_some() && operation.ended.is_none());
+        let is_migrating =
+            operation.is_some_and(|operation| operation.dequeued_at.is_some() && operation.ended.is_none());
         let rule = "a successor belongs to a migration exactly if it replaces the owner";
-        require(is_migrating == (successor.of == PairRole::Owner), rule, name)?;
+        require(is_migrating == (successor.role == PairRole::Owner), rule, name)?;
         // It has assumed its role. A new owner stays listed until it reports that the guest runs; a new secondary does
         // not.
         if vm.pending_successor().is_none() {
-            return require(successor.of == PairRole::Owner, "only the successor of an owner runs the VM", name);
+            return require(successor.role == PairRole::Owner, "only the successor of an owner runs the VM", name);
         }
 
         let rule = "a successor is pending only while it could assume its role";
         let (Some(owner), Some(secondary)) = vm.owner_and_secondary() else { return require(false, rule, name) };
         let (next_owner, next_secondary) = successor.resulting_pair(owner, secondary);
-        let replaced = if successor.of == PairRole::Owner { owner } else { secondary };
+        let replaced = if successor.role == PairRole::Owner { owner } else { secondary };
         // A daemon that has restarted has lost its copy of the guest, and a secondary needs every volume in sync.
         let is_valid_pair = next_owner.node != next_secondary.node
-            && self.is_current(next_owner)
-            && self.is_current(next_secondary)
+            && self.is_current_incarnation(next_owner)
+            && self.is_current_incarnation(next_secondary)
             && self.unsynced_volume_on(&vm.spec, next_secondary.node).is_none();
         require(successor.from == replaced && is_valid_pair, rule, name)
     }
@@ -311,23 +316,23 @@ impl ClusterState {
             }
             // `to` is the new replica. The entry by which it joins the in-sync set also ends the rebuild.
             OperationKind::Rebuild { volume, to, .. } => {
-                let is_filling = |volume: &Volume| volume.replicas.contains_key(&to) && !volume.set.contains(&to);
+                let is_filling = |volume: &Volume| volume.replicas.contains_key(&to) && !volume.in_sync.contains(&to);
                 let is_only = self.rebuilds().filter(|rebuild| rebuild.volume == volume).count() == 1;
                 let rule = "a volume has one rebuild, whose replica is not in sync yet";
                 require(self.volumes.get(&volume).is_some_and(is_filling) && is_only, rule, name)
             }
             OperationKind::Balance => {
-                let is_only = self.balancing().is_some_and(|balancing| balancing.id == id);
+                let is_only = self.active_balancing().is_some_and(|balancing| balancing.id == id);
                 require(is_only, "there is one balancing operation at a time", name)
             }
-            OperationKind::MoveVolume { .. } => {
+            OperationKind::MigrateVolume { .. } => {
                 let rule = "a storage migration covers one volume and is never queued";
-                require(operation.begun.is_some() && vms == 0 && volumes == 1, rule, name)
+                require(operation.dequeued_at.is_some() && vms == 0 && volumes == 1, rule, name)
             }
             OperationKind::Migrate { vm, cold, .. } => {
-                // A migration has not `begun` while it is queued. A cold one only changes the home of a stopped VM, in
-                // a single entry, so no VM is ever in the middle of it.
-                let expected = usize::from(operation.begun.is_some());
+                // A migration has not `dequeued_at` while it is queued. A cold one only changes the home of a stopped
+                // VM, in a single entry, so no VM is ever in the middle of it.
+                let expected = usize::from(operation.dequeued_at.is_some());
                 let rule = "an operation migrates one VM from its start to its end";
                 require(vms == expected && !(cold && vms > 0), rule, || format!("{id} migrates {vms}"))?;
 
@@ -344,9 +349,9 @@ impl ClusterState {
     fn check_migration_slots(&self) -> CheckResult {
         for &node in self.nodes.keys() {
             let takes_slot = |vm: &&Vm| match vm.display_phase() {
-                Moving { from, to, .. } => from.node == node || to.node == node,
-                // An `Arriving` VM has been copied completely, so it no longer counts.
-                Stopped { .. } | Running { .. } | Arriving { .. } => false,
+                Migrating { from, to, .. } => from.node == node || to.node == node,
+                // An `SwitchedOver` VM has been copied completely, so it no longer counts.
+                Stopped { .. } | Running { .. } | SwitchedOver { .. } => false,
             };
             let migrations = self.vms.values().filter(takes_slot).count();
             let rule = "concurrent migrations per node are limited";
@@ -355,7 +360,7 @@ impl ClusterState {
         Ok(())
     }
 
-    pub(super) fn has_existed(&self, owner: Owner) -> bool {
+    pub(super) fn is_known_incarnation(&self, owner: Owner) -> bool {
         let Some(node) = self.nodes.get(&owner.node) else { return false };
         owner.incarnation > Incarnation(0) && owner.incarnation <= node.incarnation
     }

@@ -19,7 +19,7 @@ use crate::{
     operation::{Operation, OperationKind, OperationResult},
     vm::{
         DesiredVmState, LockstepPair, TakeoverAwaitingLease, Vm,
-        VmOwnershipPhase::{Arriving, Moving, Running, Stopped},
+        VmOwnershipPhase::{Migrating, Running, Stopped, SwitchedOver},
         VmSpec, VmStopCause,
     },
 };
@@ -67,28 +67,28 @@ fn same_except_outcomes(before: &ClusterState, after: &ClusterState) -> bool {
     let ClusterState {
         cluster,
         nodes,
-        last_node,
+        last_node_id,
         tokens,
         vms,
-        last_vm,
+        last_vm_id,
         operations,
         events,
         last_event,
         outcomes: _,
         outcome_order: _,
-        removed,
+        removed_nodes,
         pools,
-        last_pool,
+        last_pool_id,
         volumes,
-        last_volume,
-        last_replica,
+        last_volume_id,
+        last_replica_id,
         level,
-        healing,
-        former,
+        ha_overrides,
+        former_clusters,
         failovers,
         chaos,
         access,
-        availability,
+        recorded_availability,
         settings,
         notifications,
         jobs,
@@ -100,26 +100,26 @@ fn same_except_outcomes(before: &ClusterState, after: &ClusterState) -> bool {
     } = before;
     *cluster == after.cluster
         && *nodes == after.nodes
-        && *last_node == after.last_node
+        && *last_node_id == after.last_node_id
         && *tokens == after.tokens
         && *vms == after.vms
-        && *last_vm == after.last_vm
+        && *last_vm_id == after.last_vm_id
         && *operations == after.operations
         && *events == after.events
         && *last_event == after.last_event
-        && *removed == after.removed
+        && *removed_nodes == after.removed_nodes
         && *pools == after.pools
-        && *last_pool == after.last_pool
+        && *last_pool_id == after.last_pool_id
         && *volumes == after.volumes
-        && *last_volume == after.last_volume
-        && *last_replica == after.last_replica
+        && *last_volume_id == after.last_volume_id
+        && *last_replica_id == after.last_replica_id
         && *level == after.level
-        && *healing == after.healing
-        && *former == after.former
+        && *ha_overrides == after.ha_overrides
+        && *former_clusters == after.former_clusters
         && *failovers == after.failovers
         && *chaos == after.chaos
         && *access == after.access
-        && *availability == after.availability
+        && *recorded_availability == after.recorded_availability
         && *settings == after.settings
         && *notifications == after.notifications
         && *jobs == after.jobs
@@ -140,11 +140,14 @@ fn check_nodes(ClusterStateTransition { before, after, proposal }: ClusterStateT
             check_removed(after, old, proposal)?;
             continue;
         };
-        let same = old.name == new.name && old.key == new.key && old.joined == new.joined && old.witness == new.witness;
+        let same = old.name == new.name
+            && old.key_hash == new.key_hash
+            && old.joined_at == new.joined_at
+            && old.witness == new.witness;
         require(same, "a node's identity never changes", || old.name.clone())?;
 
         // Rights belong to an incarnation, so each run of a daemon needs a number that no earlier run had.
-        let started = *id == proposal.by && matches!(proposal.command, Command::StartIncarnation { .. });
+        let started = *id == proposal.proposer && matches!(proposal.command, Command::StartIncarnation { .. });
         let expected = if started { old.incarnation.next() } else { old.incarnation };
         require(new.incarnation == expected, "incarnations are consecutive, and started by their own daemon", || {
             format!("{}: {} became {}", old.name, old.incarnation, new.incarnation)
@@ -153,15 +156,17 @@ fn check_nodes(ClusterStateTransition { before, after, proposal }: ClusterStateT
 
     // Entries and messages of the current level may already be in use.
     require(after.level >= before.level, "the cluster's level never decreases", || after.level.to_string())?;
-    require(after.last_node >= before.last_node, "the last node ID never decreases", || after.last_node.to_string())?;
+    require(after.last_node_id >= before.last_node_id, "the last node ID never decreases", || {
+        after.last_node_id.to_string()
+    })?;
 
     // With a reused ID, a late message from a removed node would pass for one from the new node (safety rule 19).
     let admitted = after.nodes.keys().filter(|id| !before.nodes.contains_key(id));
     for id in admitted.clone() {
-        require(*id > before.last_node, "the id of a node is never used again", || id.to_string())?;
+        require(*id > before.last_node_id, "the id of a node is never used again", || id.to_string())?;
     }
-    // `Found` bootstraps the cluster with its first node. It and `Join` admit one node, all other commands none.
-    let admitted_max = usize::from(matches!(proposal.command, Command::Found { .. } | Command::Join { .. }));
+    // `Bootstrap` bootstraps the cluster with its first node. It and `Join` admit one node, all other commands none.
+    let admitted_max = usize::from(matches!(proposal.command, Command::Bootstrap { .. } | Command::Join { .. }));
     let rule = "a node is admitted by bootstrap or join, one at a time";
     require(admitted.count() <= admitted_max, rule, || {
         format!("{} nodes became {}", before.nodes.len(), after.nodes.len())
@@ -172,7 +177,7 @@ fn check_nodes(ClusterStateTransition { before, after, proposal }: ClusterStateT
 /// recorded.
 fn check_removed(after: &ClusterState, old: &Node, proposal: &Proposal) -> CheckResult {
     // If the daemon has started again since the user looked, the user's decision is out of date.
-    let requested = matches!(proposal.command, Command::RemoveNode { node, after: incarnation, .. }
+    let requested = matches!(proposal.command, Command::RemoveNode { node, expected_incarnation: incarnation, .. }
         if node == old.id && incarnation == old.incarnation);
     require(requested, "a node is removed only on request, in the expected incarnation", || old.name.clone())?;
 
@@ -183,14 +188,14 @@ fn check_removed(after: &ClusterState, old: &Node, proposal: &Proposal) -> Check
     require(free, "a removed node has no VMs", || old.name.clone())?;
 
     // The record keeps the node's key from joining again (safety rule 19).
-    let kept = after.removed.get(&old.id).is_some_and(|removed| removed.key == old.key);
+    let kept = after.removed_nodes.get(&old.id).is_some_and(|removed| removed.key_hash == old.key_hash);
     require(kept && after.is_removed(old.id), "a node that was removed is remembered", || old.name.clone())
 }
 
 /// Checks every VM that one log entry has changed, deleted or added.
 fn check_vms(transition: ClusterStateTransition<'_>) -> CheckResult {
     let ClusterStateTransition { before, after, proposal } = transition;
-    require(after.last_vm >= before.last_vm, "the last VM ID never decreases", || after.last_vm.to_string())?;
+    require(after.last_vm_id >= before.last_vm_id, "the last VM ID never decreases", || after.last_vm_id.to_string())?;
     for (id, old) in before.vms.iter() {
         if let Some(new) = after.vms.get(id) {
             check_vm(old, new, transition)?;
@@ -210,8 +215,9 @@ fn check_vms(transition: ClusterStateTransition<'_>) -> CheckResult {
         // An old ID may return only with the same VM, from the recycle bin. It keeps its generation, so that its former
         // owners stay fenced (safety rules 1 and 19).
         let deleted = before.recycle_bin.vms.get(id).map(|deleted| &deleted.object);
-        let is_undeleted = deleted.is_some_and(|old| old.generation == new.generation && old.created == new.created);
-        require(*id > before.last_vm || is_undeleted, "the id of a VM is never used again", || id.to_string())?;
+        let is_undeleted =
+            deleted.is_some_and(|old| old.generation == new.generation && old.created_at == new.created_at);
+        require(*id > before.last_vm_id || is_undeleted, "the id of a VM is never used again", || id.to_string())?;
         require(new.phase.owner().is_none(), "a new VM has no owner", || new.spec.name.clone())?;
     }
     Ok(())
@@ -252,7 +258,7 @@ fn check_spec(old: &Vm, new: &Vm, transition: ClusterStateTransition<'_>) -> Che
         || is_reconfiguration(old, new, transition)
         || is_hotplug(old, new, transition);
     let rule = "a running VM keeps the specification that it started with";
-    require(is_allowed && old.created == new.created, rule, || describe(old, new))
+    require(is_allowed && old.created_at == new.created_at, rule, || describe(old, new))
 }
 
 /// The specification of `new` after an entry that neither reconfigures the VM nor hotplugs a device.
@@ -264,7 +270,7 @@ fn expected_spec(old: &Vm, new: &Vm, transition: ClusterStateTransition<'_>) -> 
     // `next` holds the settings that a user changed while the VM ran. They take effect when that run ends: at a stop,
     // or at a boot that follows a daemon's exit without a stop in between.
     let run_is_over = is_start || new.phase.owner().is_none();
-    let mut expected = match old.next.as_deref() {
+    let mut expected = match old.next_spec.as_deref() {
         Some(next) if run_is_over => next.clone(),
         Some(_) | None => old.spec.clone(),
     };
@@ -314,13 +320,14 @@ fn is_hotplug(old: &Vm, new: &Vm, transition: ClusterStateTransition<'_>) -> boo
         Running { owner } => {
             // A successor, or a secondary that does not protect the VM yet, is still copying the guest. Its machine
             // would keep the old devices, so the entry must have dropped it.
-            let has_no_initial_copy = new.successor.is_none() && new.pair.as_ref().is_none_or(|pair| pair.protects);
-            owner.node == transition.proposal.by && has_no_initial_copy
+            let has_no_initial_copy =
+                new.successor.is_none() && new.pair.as_ref().is_none_or(|pair| pair.is_protecting);
+            owner.node == transition.proposal.proposer && has_no_initial_copy
         }
         // A stopped VM that should run may be about to start.
         Stopped { .. } => old.desired != DesiredVmState::Running,
         // The target of a migration needs the same devices as the source.
-        Moving { .. } | Arriving { .. } => false,
+        Migrating { .. } | SwitchedOver { .. } => false,
     };
     if !is_requested || !is_possible {
         return false;
@@ -362,8 +369,8 @@ fn check_phase(old: &Vm, new: &Vm, transition: ClusterStateTransition<'_>) -> Ch
         return Ok(());
     }
     let current = after.nodes.get(&owner.node).map(|node| node.incarnation);
-    // The exception is `Regroup`: the owner of a lockstep VM proposes it on behalf of its successor.
-    let may_take = owner.node == proposal.by || is_regroup(old, new, proposal);
+    // The exception is `PromoteSuccessor`: the owner of a lockstep VM proposes it on behalf of its successor.
+    let may_take = owner.node == proposal.proposer || is_successor_promotion(old, new, proposal);
     let rule = "a node takes a VM only for itself or as a successor, in its current incarnation";
     require(may_take && current == Some(owner.incarnation), rule, details)
 }
@@ -378,18 +385,18 @@ fn check_home(old: &Vm, new: &Vm, transition: ClusterStateTransition<'_>) -> Che
 
     // The guest has come to another node: by migration, by takeover, by a pair change, or back after a failed takeover.
     let follows_owner = matches!(command,
-        Some(&VmCommand::Arrived { vm, .. } | &VmCommand::TakeOver { vm, .. }) if vm == old.id)
-        || is_regroup(old, new, proposal)
+        Some(&VmCommand::CompleteMigration { vm, .. } | &VmCommand::TakeOver { vm, .. }) if vm == old.id)
+        || is_successor_promotion(old, new, proposal)
         || is_takeover_reverted(old, new, proposal);
-    // `Restart` only takes the VM from the failed host. The new home claims it in a later entry.
-    let is_restart = matches!(command, Some(&VmCommand::Restart { vm, to, .. }) if vm == old.id && to == new.home)
+    // `RestartElsewhere` only takes the VM from the failed host. The new home claims it in a later entry.
+    let is_restart = matches!(command, Some(&VmCommand::RestartElsewhere { vm, to, .. }) if vm == old.id && to == new.home)
         && new.phase.owner().is_none();
 
     let is_stopped = old.phase.owner().is_none() && new.phase.owner().is_none();
     let is_requested = matches!(command, Some(&VmCommand::SetDesired { vm, .. }) if vm == old.id);
     // The removal of a node names an heir, which becomes the home of that node's stopped VMs.
-    let is_inherited = matches!(proposal.command, Command::RemoveNode { node, heir, .. }
-        if node == old.home && heir == new.home && after.is_removed(node));
+    let is_inherited = matches!(proposal.command, Command::RemoveNode { node, new_home, .. }
+        if node == old.home && new_home == new.home && after.is_removed(node));
     let moves_while_stopped = is_stopped && (is_requested || is_inherited || is_cold_migration(old, new, transition));
 
     let rule = "a VM's home changes while it is stopped or by migration";
@@ -402,7 +409,7 @@ fn is_cold_migration(old: &Vm, new: &Vm, transition: ClusterStateTransition<'_>)
     transition.after.operations.iter().any(|(id, operation)| {
         // An operation that did not exist before was accepted and finished by this one entry.
         let was_active = transition.before.operations.get(id).is_none_or(|earlier| earlier.ended.is_none());
-        let has_relocated = matches!(operation.ended, Some((_, OperationResult::Relocated)));
+        let has_relocated = matches!(operation.ended, Some((_, OperationResult::ColdMigrated)));
         let is_this_move = matches!(operation.kind, OperationKind::Migrate { vm, from, to, cold: true, .. }
             if vm == old.id && from == old.home && to == new.home);
         was_active && has_relocated && is_this_move
@@ -411,60 +418,61 @@ fn is_cold_migration(old: &Vm, new: &Vm, transition: ClusterStateTransition<'_>)
 
 /// True if this command, from this proposer, may take the VM from its old ownership phase to the new one. These are the
 /// arrows of the state diagram in the crate's documentation. `from` is a migration's source, and owns the VM while it
-/// is `Moving`. `to` is the target, and owns it while it is `Arriving`.
+/// is `Migrating`. `to` is the target, and owns it while it is `SwitchedOver`.
 fn is_allowed(old: &Vm, new: &Vm, proposal: &Proposal) -> bool {
-    let by = proposal.by;
+    let by = proposal.proposer;
     let revived = |dead: &Owner, owner: &Owner| dead.node == owner.node && dead.incarnation < owner.incarnation;
     let own = |owner: &Owner| owner.node == by;
     let Command::Vm(command) = &proposal.command else { return false };
     match (&old.phase, &new.phase, command) {
-        _ if is_takeover_reverted(old, new, proposal) || is_regroup(old, new, proposal) => true,
+        _ if is_takeover_reverted(old, new, proposal) || is_successor_promotion(old, new, proposal) => true,
         (Stopped { .. }, Running { owner }, VmCommand::Claim { .. }) => own(owner) && old.home == by,
         (
-            // The owner's daemon has restarted. It boots the VM (`Claim`) or resumes the kept guest (`Continue`).
-            Running { owner: dead } | Moving { from: dead, .. },
+            // The owner's daemon has restarted. It boots the VM (`Claim`) or resumes the kept guest
+            // (`ResumeKeptGuest`).
+            Running { owner: dead } | Migrating { from: dead, .. },
             Running { owner },
-            VmCommand::Claim { .. } | VmCommand::Continue { .. },
+            VmCommand::Claim { .. } | VmCommand::ResumeKeptGuest { .. },
         ) => revived(dead, owner),
         (
-            Running { owner } | Moving { from: owner, .. } | Arriving { to: owner, .. },
+            Running { owner } | Migrating { from: owner, .. } | SwitchedOver { to: owner, .. },
             Stopped { .. },
             VmCommand::Release { .. },
         ) => own(owner),
         (
-            Moving { op, from, to },
-            Arriving { op: new_op, from: new_from, to: new_to },
+            Migrating { op, from, to },
+            SwitchedOver { op: new_op, from: new_from, to: new_to },
             VmCommand::Switchover { op: named, .. },
         ) => op == new_op && from == new_from && to == new_to && op == named && own(to),
         // Before the switchover either side may abort. Each step names its operation, so that a late proposal cannot
         // affect a later migration.
-        (Moving { op, from, to }, Running { owner }, VmCommand::AbortMove { op: named, .. }) => {
+        (Migrating { op, from, to }, Running { owner }, VmCommand::AbortMigration { op: named, .. }) => {
             owner == from && op == named && (own(from) || own(to))
         }
-        (Arriving { op, to, .. }, Running { owner }, VmCommand::Arrived { op: named, .. }) => {
+        (SwitchedOver { op, to, .. }, Running { owner }, VmCommand::CompleteMigration { op: named, .. }) => {
             owner == to && op == named && own(to)
         }
         // After the switchover only the target knows whether the guest has run there, so only it may hand the VM back.
-        (Arriving { op, from, to }, Running { owner }, VmCommand::GiveBack { op: named, .. }) => {
+        (SwitchedOver { op, from, to }, Running { owner }, VmCommand::HandBack { op: named, .. }) => {
             owner == from && op == named && own(to)
         }
         // An operator has declared the target dead, so any node may propose this.
-        (Arriving { from, .. }, Running { owner }, VmCommand::TakeBack { .. }) => owner == from,
+        (SwitchedOver { from, .. }, Running { owner }, VmCommand::TakeBack { .. }) => owner == from,
         (
             // An operator has declared the owner's host off. The VM stays stopped until a person starts it.
-            Running { .. } | Moving { .. } | Arriving { .. },
+            Running { .. } | Migrating { .. } | SwitchedOver { .. },
             Stopped { cause: VmStopCause::HostLost(_) },
-            VmCommand::ReleaseLost { .. },
+            VmCommand::ReleaseFromLostHost { .. },
         ) => new.desired != DesiredVmState::Running,
         // Only if the owner committed to a lease.
         (
-            Running { owner } | Moving { from: owner, .. } | Arriving { to: owner, .. },
+            Running { owner } | Migrating { from: owner, .. } | SwitchedOver { to: owner, .. },
             Stopped { cause: VmStopCause::HostLost(_) },
-            VmCommand::Restart { .. },
+            VmCommand::RestartElsewhere { .. },
         ) => {
             // Its lease has made the unresponsive owner pause the guest (safety rule 6). With a secondary that may take
             // over, it needs no lease and may still be running.
-            old.leased
+            old.committed_to_lease
                 && active_secondary(old).is_none()
                 && new.home != owner.node
                 && new.desired == DesiredVmState::Running
@@ -478,49 +486,49 @@ fn is_allowed(old: &Vm, new: &Vm, proposal: &Proposal) -> bool {
 }
 
 /// The owner of a protected VM has promoted the pending successor, and the VM is still protected (safety rule 25).
-fn is_regroup(old: &Vm, new: &Vm, proposal: &Proposal) -> bool {
+fn is_successor_promotion(old: &Vm, new: &Vm, proposal: &Proposal) -> bool {
     let Some(successor) = old.pending_successor() else { return false };
     let Some(owner) = old.phase.owner() else { return false };
     // Only a VM whose secondary may take over changes its pair this way.
     let Some(secondary) = active_secondary(old) else { return false };
 
     // The entry must name this succession, or a late proposal could promote a successor that is not ready.
-    let is_requested = matches!(proposal.command, Command::Vm(VmCommand::Regroup { vm, op, .. })
+    let is_requested = matches!(proposal.command, Command::Vm(VmCommand::PromoteSuccessor { vm, op, .. })
         if vm == old.id && op == successor.op);
     let (next_owner, next_secondary) = successor.resulting_pair(owner, secondary);
     let has_new_pair = new.phase.owner() == Some(next_owner) && active_secondary(new) == Some(next_secondary);
     // Only the owner knows that the guest is paused and that the successor has all of it.
-    is_requested && owner.node == proposal.by && has_new_pair
+    is_requested && owner.node == proposal.proposer && has_new_pair
 }
 
 /// True if a takeover failed, and the previous owner's node resumes its paused copy.
 fn is_takeover_reverted(old: &Vm, new: &Vm, proposal: &Proposal) -> bool {
-    let by = proposal.by;
-    let resumed = matches!(proposal.command, Command::Vm(VmCommand::Continue { vm, .. }) if vm == old.id);
-    // `taken` records the unfinished takeover. `in_vain` means that the guest never ran on the secondary, so the paused
-    // copy is still the latest (safety rule 17).
-    let by_previous_owner = old.taken.is_some_and(|taken| taken.in_vain && taken.from.node == by);
+    let by = proposal.proposer;
+    let resumed = matches!(proposal.command, Command::Vm(VmCommand::ResumeKeptGuest { vm, .. }) if vm == old.id);
+    // `taken` records the unfinished takeover. `guest_never_ran` means that the guest never ran on the secondary, so
+    // the paused copy is still the latest (safety rule 17).
+    let by_previous_owner = old.takeover.is_some_and(|taken| taken.guest_never_ran && taken.previous_owner.node == by);
     resumed && by_previous_owner && matches!(new.phase, Running { owner } if owner.node == by) && new.home == by
 }
 
 /// The allowed changes of a takeover that is not over yet (safety rule 17). `taken` records such a takeover. While it
 /// is set, the previous owner keeps its paused copy of the guest.
 fn check_takeover(old: &Vm, new: &Vm, proposal: &Proposal) -> CheckResult {
-    let details = || format!("VM {}: {:?} became {:?}", old.spec.name, old.taken, new.taken);
-    let by = proposal.by;
-    let allowed = match (old.taken, new.taken, &proposal.command) {
+    let details = || format!("VM {}: {:?} became {:?}", old.spec.name, old.takeover, new.takeover);
+    let by = proposal.proposer;
+    let allowed = match (old.takeover, new.takeover, &proposal.command) {
         (was, is, _) if was == is => true,
         // The takeover begins, and records who has the paused copy.
         (None, Some(taken), Command::Vm(VmCommand::TakeOver { op, .. })) => {
-            !taken.in_vain && taken.op == *op && old.phase.owner() == Some(taken.from)
+            !taken.guest_never_ran && taken.op == *op && old.phase.owner() == Some(taken.previous_owner)
         }
-        // The new owner reports that the guest never ran there (`in_vain`). Only it can know that.
-        (Some(was), Some(is), Command::Vm(VmCommand::GiveBack { op, .. })) => {
+        // The new owner reports that the guest never ran there (`guest_never_ran`). Only it can know that.
+        (Some(was), Some(is), Command::Vm(VmCommand::HandBack { op, .. })) => {
             let own = old.phase.owner().is_some_and(|owner| owner.node == by);
-            own && !was.in_vain && is == TakeoverAwaitingLease { in_vain: true, ..was } && was.op == *op
+            own && !was.guest_never_ran && is == TakeoverAwaitingLease { guest_never_ran: true, ..was } && was.op == *op
         }
-        // The new owner proposes `Leased` once the guest runs, so the paused copy is no longer needed.
-        (Some(_), None, Command::Vm(VmCommand::Leased { .. })) => {
+        // The new owner proposes `CommitToLease` once the guest runs, so the paused copy is no longer needed.
+        (Some(_), None, Command::Vm(VmCommand::CommitToLease { .. })) => {
             new.phase.owner().is_some_and(|owner| owner.node == by)
         }
         // Any further change of owner ends the takeover too, such as a stop or the return to the previous owner.
@@ -532,19 +540,19 @@ fn check_takeover(old: &Vm, new: &Vm, proposal: &Proposal) -> CheckResult {
 
 /// The node that may take over a VM.
 fn active_secondary(vm: &Vm) -> Option<Owner> {
-    vm.pair.as_ref().filter(|pair| pair.protects).map(|pair| pair.secondary)
+    vm.pair.as_ref().filter(|pair| pair.is_protecting).map(|pair| pair.secondary)
 }
 
 /// Checks a change of a VM's lockstep pair (safety rules 8 and 10). A pair is identified by `op`, the ID of the
-/// proposal that began it. Its secondary may take over only once `protects` is set.
+/// proposal that began it. Its secondary may take over only once `is_protecting` is set.
 fn check_pair(
     old: &Vm,
     new: &Vm,
     ClusterStateTransition { after, proposal, .. }: ClusterStateTransition<'_>,
 ) -> CheckResult {
     let details = || format!("VM {}: {:?} became {:?}", old.spec.name, old.pair, new.pair);
-    let by = proposal.by;
-    let by_owner = new.phase.owner().is_some_and(|owner| owner.node == by && after.is_current(owner));
+    let by = proposal.proposer;
+    let by_owner = new.phase.owner().is_some_and(|owner| owner.node == by && after.is_current_incarnation(owner));
     // Any entry ends a pair whose secondary no longer has every volume in sync.
     let lacks_volume = |pair: &LockstepPair| after.unsynced_volume_on(&new.spec, pair.secondary.node).is_some();
     let without_disks = new.pair.is_none() && old.pair.as_ref().is_some_and(lacks_volume);
@@ -553,16 +561,21 @@ fn check_pair(
         _ if old.pair == new.pair => true,
         // A new secondary has no copy yet.
         (None, Some(pair), Command::Vm(VmCommand::BeginPair { to, .. })) => {
-            !pair.protects && pair.op == proposal.id && pair.secondary.node == *to && after.is_current(pair.secondary)
+            !pair.is_protecting
+                && pair.op == proposal.id
+                && pair.secondary.node == *to
+                && after.is_current_incarnation(pair.secondary)
         }
         // Only the owner knows that it holds the guest's output. A secondary that has restarted has lost its copy.
-        (Some(was), Some(is), Command::Vm(VmCommand::Paired { op, .. })) => {
+        (Some(was), Some(is), Command::Vm(VmCommand::ActivatePair { op, .. })) => {
             let same = was.op == is.op && was.secondary == is.secondary && was.op == *op;
-            same && !was.protects && is.protects && by_owner && after.is_current(is.secondary)
+            same && !was.is_protecting && is.is_protecting && by_owner && after.is_current_incarnation(is.secondary)
         }
         // A successor replaces the owner or the secondary, which makes a new pair (safety rule 25).
-        (Some(_), Some(is), Command::Vm(VmCommand::Regroup { .. })) => {
-            is_regroup(old, new, proposal) && is.op == proposal.id && after.is_current(is.secondary)
+        (Some(_), Some(is), Command::Vm(VmCommand::PromoteSuccessor { .. })) => {
+            is_successor_promotion(old, new, proposal)
+                && is.op == proposal.id
+                && after.is_current_incarnation(is.secondary)
         }
         // The owner continues alone, or the secondary gives up, for example because it has lost its copy.
         (Some(was), None, Command::Vm(VmCommand::EndPair { op, .. })) => {
@@ -573,7 +586,7 @@ fn check_pair(
             None,
             // These may drop only a secondary that is still copying. It has no right to take over yet.
             Command::Vm(VmCommand::DismissSecondary { .. } | VmCommand::Plug { .. } | VmCommand::Unplug { .. }),
-        ) => !was.protects,
+        ) => !was.is_protecting,
         // The pair ends with the right to run the VM.
         (Some(_), None, _) if old.phase.owner() != new.phase.owner() => true,
         (Some(_), None, _) => without_disks,
@@ -596,11 +609,11 @@ fn is_migration_start(
     ClusterStateTransition { before, proposal, .. }: ClusterStateTransition<'_>,
 ) -> bool {
     let Running { owner } = &old.phase else { return false };
-    let Moving { op, from, to } = &new.phase else { return false };
+    let Migrating { op, from, to } = &new.phase else { return false };
 
     let requested = matches!(
         proposal.command,
-        Command::Vm(VmCommand::BeginMove { vm, expect, to: target, .. })
+        Command::Vm(VmCommand::BeginMigration { vm, expect, to: target, .. })
             if *op == proposal.id && vm == old.id && expect == old.generation && target == to.node
     );
     // A queued migration starts as a side effect of whichever entry clears its way. The generation shows that the VM's
@@ -611,14 +624,14 @@ fn is_migration_start(
             return false;
         };
         let is_this_move = vm == old.id && source == from.node && target == to.node && generation == old.generation;
-        operation.is_queued() && !operation.cancel && is_this_move
+        operation.is_queued() && !operation.cancel_requested && is_this_move
     });
     from == owner && (requested || waited)
 }
 
 /// A failed migration returned ownership to the original incarnation of its source.
 fn is_handed_back(old: &Vm, new: &Vm) -> bool {
-    matches!((&old.phase, &new.phase), (Arriving { from, .. }, Running { owner }) if from == owner)
+    matches!((&old.phase, &new.phase), (SwitchedOver { from, .. }, Running { owner }) if from == owner)
 }
 
 /// Only the VM's current owner can update the failover history.
@@ -627,10 +640,10 @@ fn check_failovers(ClusterStateTransition { before, after, proposal }: ClusterSt
     let new = &after.failovers;
     let proposer_owns = |vm: &VmId| {
         let owner = before.vms.get(vm).and_then(|vm| vm.phase.owner());
-        owner.is_some_and(|owner| owner.node == proposal.by)
+        owner.is_some_and(|owner| owner.node == proposal.proposer)
     };
-    // The node that took the VM over or restarted it proposes `Survived` once it has seen output from the guest.
-    let reported = matches!(&proposal.command, Command::Vm(VmCommand::Survived { vm, .. }) if proposer_owns(vm));
+    // The node that took the VM over or restarted it proposes `EndOutage` once it has seen output from the guest.
+    let reported = matches!(&proposal.command, Command::Vm(VmCommand::EndOutage { vm, .. }) if proposer_owns(vm));
     // These are the last completed failovers of each kind. Outages in progress change with other entries too.
     let same = old.lockstep == new.lockstep && old.restart == new.restart;
     let rule = "only a VM's new owner reports a completed failover";
@@ -648,22 +661,27 @@ fn check_operations(transition: ClusterStateTransition<'_>) -> CheckResult {
             continue;
         };
         // `started` is the time at which it was accepted, and `begun` the time at which it left the queue.
-        let same =
-            expected_kind(old, new, transition) == new.kind && old.index == new.index && old.started == new.started;
+        let same = expected_kind(old, new, transition) == new.kind
+            && old.accepted_index == new.accepted_index
+            && old.accepted_at == new.accepted_at;
         require(same, "what an operation does never changes", name)?;
         // A migration's downtime may be reported after its end.
         let keeps_result = old.ended.is_none() || old == new || only_adds_downtime(old, new);
         require(keeps_result, "a finished operation never changes", name)?;
-        require(old.begun.is_none() || old.begun == new.begun, "an operation starts only once", name)?;
-        require(new.cancel || !old.cancel, "a cancellation is never taken back", name)?;
+        require(
+            old.dequeued_at.is_none() || old.dequeued_at == new.dequeued_at,
+            "an operation starts only once",
+            name,
+        )?;
+        require(new.cancel_requested || !old.cancel_requested, "a cancellation is never taken back", name)?;
     }
 
     for id in after.operations.keys().filter(|id| !before.operations.contains_key(id)) {
         let begun = *id == proposal.id
             && matches!(
                 proposal.command,
-                Command::Vm(VmCommand::BeginMove { .. })
-                    | Command::Volume(VolumeCommand::BeginVolumeMove { .. } | VolumeCommand::BeginRebuild { .. })
+                Command::Vm(VmCommand::BeginMigration { .. })
+                    | Command::Volume(VolumeCommand::BeginStorageMigration { .. } | VolumeCommand::BeginRebuild { .. })
                     | Command::DrainNode { .. }
                     | Command::BeginBalance {}
             );
@@ -694,14 +712,15 @@ fn expected_kind(
     kind
 }
 
-/// True if a finished migration is unchanged, except that its report may have gained the downtime (`silence_ms`).
+/// True if a finished migration is unchanged, except that its report may have gained the downtime
+/// (`network_downtime_ms`).
 fn only_adds_downtime(old: &Operation, new: &Operation) -> bool {
     let mut expected = old.clone();
     if let Some((_, OperationResult::Succeeded(old_report))) = &mut expected.ended
         && let Some((_, OperationResult::Succeeded(new_report))) = &new.ended
-        && old_report.silence_ms.is_none()
+        && old_report.network_downtime_ms.is_none()
     {
-        old_report.silence_ms = new_report.silence_ms;
+        old_report.network_downtime_ms = new_report.network_downtime_ms;
     }
     expected == *new
 }

@@ -19,8 +19,8 @@ pub(super) fn check_disks(transition: ClusterStateTransition<'_>) -> CheckResult
     let ClusterStateTransition { before, after, .. } = transition;
     transition.check_pools()?;
     // New IDs come from these counters. With a reused ID, a late message would hit the wrong object (safety rule 19).
-    let ids_rise = before.last_volume <= after.last_volume && before.last_replica <= after.last_replica;
-    require(ids_rise, "the last volume and replica IDs never decrease", || after.last_volume.to_string())?;
+    let ids_rise = before.last_volume_id <= after.last_volume_id && before.last_replica_id <= after.last_replica_id;
+    require(ids_rise, "the last volume and replica IDs never decrease", || after.last_volume_id.to_string())?;
 
     for (id, old) in before.volumes.iter() {
         match after.volumes.get(id) {
@@ -39,7 +39,7 @@ impl ClusterStateTransition<'_> {
     fn check_pools(&self) -> CheckResult {
         let Self { before, after, proposal } = self;
         let rule = "the last pool ID never decreases";
-        require(after.last_pool >= before.last_pool, rule, || after.last_pool.to_string())?;
+        require(after.last_pool_id >= before.last_pool_id, rule, || after.last_pool_id.to_string())?;
 
         for (id, old) in before.pools.iter() {
             let name = || id.to_string();
@@ -54,12 +54,12 @@ impl ClusterStateTransition<'_> {
             // Adoption means that the storage of a dead or reinstalled host is now attached to another. Only that host
             // can check the storage, so it must be the proposer. Just the pool's node and path change.
             let keeps_identity = old.id == new.id && old.name == new.name && old.since == new.since;
-            let is_adopted = requested && new.node == proposal.by && keeps_identity;
+            let is_adopted = requested && new.node == proposal.proposer && keeps_identity;
             require(old == new || is_adopted, "a pool changes only when another host adopts it", name)?;
         }
 
         for (id, new) in after.pools.iter().filter(|(id, _)| !before.pools.contains_key(id)) {
-            let own = *id > before.last_pool && new.node == proposal.by;
+            let own = *id > before.last_pool_id && new.node == proposal.proposer;
             require(own, "a node adds pools of its own, under new ids", || id.to_string())?;
         }
         Ok(())
@@ -83,7 +83,7 @@ impl ClusterStateTransition<'_> {
             deletes && self.names_generation_of(old)
         };
         // It has no VM (`user`), no storage migration (`moving`), and no import, export or snapshot in progress.
-        let is_unused = old.user.is_none() && old.moving.is_none() && self.blocking_hold(old).is_none();
+        let is_unused = old.attached_vm.is_none() && old.migration.is_none() && self.blocking_hold(old).is_none();
         require(requested && is_unused, "a volume is deleted only on request and when unused", || describe_volume(old))
     }
 
@@ -96,12 +96,13 @@ impl ClusterStateTransition<'_> {
             return require(*new == expected, "an undeleted volume is as it was, but for its name", what);
         }
 
-        require(id > self.before.last_volume, "the id of a volume is never used again", || id.to_string())?;
+        require(id > self.before.last_volume_id, "the id of a volume is never used again", || id.to_string())?;
         // The entry only plans the replicas. Each node creates its own afterwards, and reports that.
-        let is_fresh = new.replicas.iter().all(|(id, replica)| *id > self.before.last_replica && !replica.is_created);
+        let is_fresh =
+            new.replicas.iter().all(|(id, replica)| *id > self.before.last_replica_id && !replica.is_created);
         require(is_fresh, "a new volume's replicas are new and not yet created", what)?;
         // Nothing has been written yet, so no replica lacks a write.
-        let is_unused = new.user.is_none() && new.holder.is_none() && new.set.len() == new.replicas.len();
+        let is_unused = new.attached_vm.is_none() && new.hold.is_none() && new.in_sync.len() == new.replicas.len();
         require(is_unused, "a new volume is unused, and all its replicas are in sync", what)
     }
 
@@ -114,11 +115,13 @@ impl ClusterStateTransition<'_> {
 
         let what = || describe_change(old, new);
         // New volumes are cloned from an image, so it is read-only.
-        let is_frozen =
-            old.image == new.image && old.size == new.size && old.incomplete == new.incomplete && new.user.is_none();
+        let is_frozen = old.image == new.image
+            && old.size == new.size
+            && old.import_incomplete == new.import_incomplete
+            && new.attached_vm.is_none();
         require(old.image.is_none() || is_frozen, "a volume of an image never changes, and no VM has it", what)?;
         self.check_snapshot(old, new)?;
-        require(old.created == new.created, "a volume's creation time never changes", what)?;
+        require(old.created_at == new.created_at, "a volume's creation time never changes", what)?;
 
         // A snapshot is called `VOLUME@LABEL`, so it is also renamed with its volume.
         let is_renamed = matches!(self.volume_command(), Some(VolumeCommand::RenameVolume { volume, name })
@@ -134,7 +137,7 @@ impl ClusterStateTransition<'_> {
         self.check_new_hold(old, new)?;
         self.check_existing_replicas(old, new)?;
         self.check_added_replicas(old, new)?;
-        self.check_set(old, new)?;
+        self.check_in_sync_set(old, new)?;
         self.check_storage_migration(old, new)
     }
 
@@ -143,7 +146,7 @@ impl ClusterStateTransition<'_> {
         if !matches!(self.volume_command(), Some(&VolumeCommand::GrowVolume { volume, .. }) if volume == old.id) {
             return false;
         }
-        let Some(vm) = old.user.and_then(|vm| self.before.vms.get(&vm)) else { return true };
+        let Some(vm) = old.attached_vm.and_then(|vm| self.before.vms.get(&vm)) else { return true };
 
         // Any other copy of the guest would keep a disk of the old size. That rules out a migration, and
         // `display_phase` also shows one in lockstep. A secondary resizes the disk before the guest runs there, but
@@ -155,10 +158,11 @@ impl ClusterStateTransition<'_> {
 
     /// The writer changes only with a new generation, and the generation rises only for that reason.
     fn check_generation(&self, old: &Volume, new: &Volume) -> CheckResult {
-        // `user` is its VM. `holder` is a node that works on it while no VM runs with it, such as for an import.
+        // `user` is its VM. `hold` is a node that works on it while no VM runs with it, such as for an import.
         // Replicas reject older generations, so the new one fences the previous writer (safety rule 4).
-        let has_changed =
-            old.user != new.user || old.holder != new.holder || self.before.writer(old) != self.after.writer(new);
+        let has_changed = old.attached_vm != new.attached_vm
+            || old.hold != new.hold
+            || self.before.writer(old) != self.after.writer(new);
         let expected = if has_changed { old.generation.next() } else { old.generation };
         let rule = "a volume's generation rises by one exactly when its writer, holder or VM changes";
         require(new.generation == expected, rule, || describe_change(old, new))
@@ -167,17 +171,17 @@ impl ClusterStateTransition<'_> {
     /// Checks a change of the VM that the volume is attached to (`user`): the command must be one that attaches or
     /// detaches volumes, and must be about that VM.
     fn check_attachment(&self, old: &Volume, new: &Volume) -> CheckResult {
-        if old.user == new.user {
+        if old.attached_vm == new.attached_vm {
             return Ok(());
         }
         let what = || describe_change(old, new);
         let named = self.names_generation_of(old);
-        let requested = match (&self.proposal.command, old.user, new.user) {
+        let requested = match (&self.proposal.command, old.attached_vm, new.attached_vm) {
             (Command::Volume(VolumeCommand::AttachVolume { vm, .. }), None, Some(user)) => named && *vm == user,
             (Command::Volume(VolumeCommand::DetachVolume { vm, .. }), Some(user), None) => named && *vm == user,
             (Command::CreateVm { .. } | Command::Backup(BackupCommand::RestoreVm { .. }), None, Some(user)) => {
                 // The VM must be the one that this entry creates.
-                user > self.before.last_vm
+                user > self.before.last_vm_id
             }
             (Command::RecycleBin(RecycleBinCommand::RecycleVm { vm }), Some(user), None) => *vm == user,
             (Command::RecycleBin(RecycleBinCommand::UndeleteVm { vm, .. }), None, Some(user)) => *vm == user,
@@ -195,7 +199,7 @@ impl ClusterStateTransition<'_> {
 
         // Only the owner can add a disk to a running guest, or know that the guest has released one. A VM that this
         // entry creates or deletes counts as stopped.
-        let user = old.user.or(new.user);
+        let user = old.attached_vm.or(new.attached_vm);
         let vm_before = user.and_then(|vm| self.before.vms.get(&vm));
         let vm_after = user.and_then(|vm| self.after.vms.get(&vm));
         let is_stopped = |vm: &Vm| vm.phase.owner().is_none();
@@ -204,40 +208,41 @@ impl ClusterStateTransition<'_> {
         require(stays_stopped || vm_before.is_some_and(|vm| self.is_from_owner(vm)), rule, what)
     }
 
-    /// Checks that a volume stays marked `incomplete` while a node fills it from a file. The mark keeps VMs from using
-    /// half an import.
+    /// Checks that a volume stays marked `import_incomplete` while a node fills it from a file. The mark keeps VMs from
+    /// using half an import.
     fn check_import(&self, old: &Volume, new: &Volume) -> CheckResult {
         let what = || describe_change(old, new);
         let rule = "an import is incomplete until its node reports it done";
         let is_import = |hold: OfflineVolumeHold| hold.purpose == VolumeHoldPurpose::Import;
-        require(!new.holder.is_some_and(is_import) || new.incomplete, rule, what)?;
+        require(!new.hold.is_some_and(is_import) || new.import_incomplete, rule, what)?;
 
-        // `DropVolume` ends the importing node's hold on the volume. Without `done` the import has failed, and the mark
-        // stays.
-        let reports_done = matches!(self.volume_command(), Some(VolumeCommand::DropVolume { done: true, .. }));
-        let is_from_importer = old.holder.is_some_and(|hold| is_import(hold) && hold.owner.node == self.proposal.by);
-        let becomes_complete = old.incomplete && !new.incomplete;
+        // `ReleaseHold` ends the importing node's hold on the volume. Without `done` the import has failed, and the
+        // mark stays.
+        let reports_done = matches!(self.volume_command(), Some(VolumeCommand::ReleaseHold { done: true, .. }));
+        let is_from_importer =
+            old.hold.is_some_and(|hold| is_import(hold) && hold.owner.node == self.proposal.proposer);
+        let becomes_complete = old.import_incomplete && !new.import_incomplete;
         require(!becomes_complete || (reports_done && is_from_importer), rule, what)
     }
 
     /// Checks a new hold: a node's right to be the writer of a volume while no VM runs with it, such as for an import
     /// or a resync.
     fn check_new_hold(&self, old: &Volume, new: &Volume) -> CheckResult {
-        let Some(hold) = new.holder else { return Ok(()) };
-        if old.holder == new.holder {
+        let Some(hold) = new.hold else { return Ok(()) };
+        if old.hold == new.hold {
             return Ok(());
         }
 
         let what = || describe_change(old, new);
         let requested = matches!(self.volume_command(), Some(VolumeCommand::HoldVolume { .. }));
-        let is_own = hold.owner.node == self.proposal.by && self.after.is_current(hold.owner);
+        let is_own = hold.owner.node == self.proposal.proposer && self.after.is_current_incarnation(hold.owner);
         let rule = "a node holds a volume only for itself, in its current incarnation";
         require(requested && self.names_generation_of(old) && is_own, rule, what)?;
 
         // The VM's owner would be a second writer, and a VM that should run may be about to get one.
         let is_stopped =
             |vm: &Vm| matches!(vm.phase, VmOwnershipPhase::Stopped { .. }) && vm.desired != DesiredVmState::Running;
-        let user = new.user.and_then(|vm| self.after.vms.get(&vm));
+        let user = new.attached_vm.and_then(|vm| self.after.vms.get(&vm));
         require(user.is_none_or(is_stopped), "nobody holds a volume whose VM should run", what)?;
         // A resync, comparison or backup can be interrupted and started again. An import, export or snapshot cannot.
         require(self.blocking_hold(old).is_none(), "a hold that does not yield is never preempted", what)
@@ -247,7 +252,7 @@ impl ClusterStateTransition<'_> {
     fn is_from_owner(&self, vm: &Vm) -> bool {
         let compared = self.proposal.command.expected_generation() == Some((vm.id, vm.generation));
         let own = matches!(vm.phase, VmOwnershipPhase::Running { owner }
-            if owner.node == self.proposal.by && self.before.is_current(owner));
+            if owner.node == self.proposal.proposer && self.before.is_current_incarnation(owner));
         // Below this level, devices cannot be hotplugged in lockstep.
         compared && own && (vm.pair.is_none() || self.before.level >= LOCKSTEP_HOTPLUG_SINCE)
     }
@@ -263,18 +268,19 @@ impl ClusterStateTransition<'_> {
             require(was.pool == is.pool, "a replica stays in its pool", what)?;
             // If a lost replica were created again, an empty one would pass for one that holds acknowledged writes.
             require(is.is_created || !was.is_created, "a created replica stays created", what)?;
-            // `filling` marks a replica that was added empty and has never been in sync. Without the mark, `volume
+            // `is_filling` marks a replica that was added empty and has never been in sync. Without the mark, `volume
             // accept` could continue with a replica that lacks parts of the volume.
-            let is_still_filling = was.filling && !new.set.contains(id);
-            require(is.filling == is_still_filling, "a new replica is filling until it joins the set", what)?;
+            let is_still_filling = was.is_filling && !new.in_sync.contains(id);
+            require(is.is_filling == is_still_filling, "a new replica is filling until it joins the set", what)?;
 
             // These two fields also change with the in-sync set, without a report from the replica's node.
-            let reported_part = Replica { filling: was.filling, degraded_since: was.degraded_since, ..is.clone() };
+            let reported_part =
+                Replica { is_filling: was.is_filling, degraded_since: was.degraded_since, ..is.clone() };
             if reported_part != *was {
                 let reported = matches!(self.volume_command(),
                     Some(&VolumeCommand::ReplicaMade { volume, replica }
                         | &VolumeCommand::ReplicaFailed { volume, replica, .. }) if volume == old.id && replica == *id);
-                let own = self.before.node_of_replica(old, *id) == Some(self.proposal.by);
+                let own = self.before.node_of_replica(old, *id) == Some(self.proposal.proposer);
                 require(reported && own, "only a replica's node reports its state", what)?;
             }
         }
@@ -285,7 +291,7 @@ impl ClusterStateTransition<'_> {
     fn check_added_replicas(&self, old: &Volume, new: &Volume) -> CheckResult {
         for (id, replica) in new.replicas.iter().filter(|(id, _)| !old.replicas.contains_key(id)) {
             // Its node has yet to create it, and it lacks the volume's data, so it cannot be in the in-sync set.
-            let is_fresh = *id > self.before.last_replica && !replica.is_created && !new.set.contains(id);
+            let is_fresh = *id > self.before.last_replica_id && !replica.is_created && !new.in_sync.contains(id);
             let rule = "a replica is added on request, with a new ID, outside the set";
             require(self.requests_replica_in(old, replica.pool) && is_fresh, rule, || describe_change(old, new))?;
         }
@@ -298,30 +304,31 @@ impl ClusterStateTransition<'_> {
         match self.volume_command() {
             Some(
                 VolumeCommand::AddReplica { volume, pool, version }
-                | VolumeCommand::BeginVolumeMove { volume, pool, version, .. }
+                | VolumeCommand::BeginStorageMigration { volume, pool, version, .. }
                 | VolumeCommand::BeginRebuild { volume, pool, version, .. },
-            ) => *volume == old.id && *version == old.version && *pool == wanted,
+            ) => *volume == old.id && *version == old.set_version && *pool == wanted,
             Some(VolumeCommand::SetReplicaCount { volume, pools, version }) => {
-                *volume == old.id && *version == old.version && pools.contains(&wanted)
+                *volume == old.id && *version == old.set_version && pools.contains(&wanted)
             }
             // A VM migration may take volumes along, and adds their replicas on the target.
             _ => self
                 .migrated_with_vm(old)
-                .is_some_and(|request| request.version == old.version && request.pool == wanted),
+                .is_some_and(|request| request.version == old.set_version && request.pool == wanted),
         }
     }
 
     /// The stale replica for which an operator abandoned the in-sync ones, while nobody could write to any.
-    fn accepted_replica(&self, old: &Volume) -> Option<ReplicaId> {
-        let Some(&VolumeCommand::AcceptReplica { volume, replica, expect, version, .. }) = self.volume_command() else {
+    fn forced_stale_replica(&self, old: &Volume) -> Option<ReplicaId> {
+        let Some(&VolumeCommand::ForceStaleReplica { volume, replica, expect, version, .. }) = self.volume_command()
+        else {
             return None;
         };
-        let is_up_to_date = volume == old.id && expect == old.generation && version == old.version;
+        let is_up_to_date = volume == old.id && expect == old.generation && version == old.set_version;
         // A live owner of the volume's VM may still write to the in-sync replicas. A node that only holds the volume
         // for maintenance does not count: it is one that the leader cannot reach.
-        let has_writer =
-            old.holder.is_none() && self.before.writer(old).is_some_and(|writer| self.before.is_current(writer));
-        let is_allowed = is_up_to_date && !has_writer && old.moving.is_none() && !old.set.contains(&replica);
+        let has_writer = old.hold.is_none()
+            && self.before.writer(old).is_some_and(|writer| self.before.is_current_incarnation(writer));
+        let is_allowed = is_up_to_date && !has_writer && old.migration.is_none() && !old.in_sync.contains(&replica);
         if is_allowed { Some(replica) } else { None }
     }
 
@@ -329,27 +336,27 @@ impl ClusterStateTransition<'_> {
     /// allowed step. `moving` is the storage migration in progress, which copies the replica `from` to the new replica
     /// `to`.
     fn may_remove(&self, old: &Volume, id: ReplicaId) -> bool {
-        match (&self.proposal.command, &old.moving) {
+        match (&self.proposal.command, &old.migration) {
             _ if self.is_surplus_of_rebuild(old, id) => true,
             // A snapshot's replica that was not created while writes were paused may show a later moment.
-            (Command::Volume(VolumeCommand::KeepSnapshot { .. }), _) => self.is_late_copy(old, id),
+            (Command::Volume(VolumeCommand::FinishSnapshot { .. }), _) => self.is_late_copy(old, id),
             // An operator gives up all replicas but one stale one.
-            (Command::Volume(VolumeCommand::AcceptReplica { .. }), _) => {
-                self.accepted_replica(old).is_some_and(|accepted| accepted != id)
+            (Command::Volume(VolumeCommand::ForceStaleReplica { .. }), _) => {
+                self.forced_stale_replica(old).is_some_and(|accepted| accepted != id)
             }
             (Command::Volume(VolumeCommand::RemoveReplica { volume, replica, version }), moving) => {
                 let is_migrating = moving.is_some_and(|moving| id == moving.from || id == moving.to);
-                *volume == old.id && *replica == id && *version == old.version && !is_migrating
+                *volume == old.id && *replica == id && *version == old.set_version && !is_migrating
             }
-            (Command::Volume(VolumeCommand::EndVolumeMove { volume, op, version }), Some(moving)) => {
-                let is_named = *volume == old.id && *op == moving.op && *version == old.version;
+            (Command::Volume(VolumeCommand::EndStorageMigration { volume, op, version }), Some(moving)) => {
+                let is_named = *volume == old.id && *op == moving.op && *version == old.set_version;
                 // A volume that migrates with its VM keeps the old replica until the VM has arrived, in case it does
                 // not.
                 let waits_for_vm = self.vm_migration(*op).is_some_and(|operation| operation.ended.is_none());
                 is_named && id == moving.from && !waits_for_vm
             }
             // The writer's comparison may have found that the new replica differs.
-            (Command::Volume(VolumeCommand::Compared { op, .. }), Some(moving)) => {
+            (Command::Volume(VolumeCommand::RecordComparison { op, .. }), Some(moving)) => {
                 *op == moving.op && self.is_from_writer(old) && id == moving.to
             }
             (Command::Cancel { op }, Some(moving)) => *op == moving.op && id == moving.to,
@@ -368,14 +375,14 @@ impl ClusterStateTransition<'_> {
     fn is_surplus_of_rebuild(&self, old: &Volume, id: ReplicaId) -> bool {
         let Some(rebuild) = self.before.rebuild_of(old.id) else { return false };
         // A rebuild never lowers redundancy, so it removes no in-sync replica.
-        if old.set.contains(&id) {
+        if old.in_sync.contains(&id) {
             return false;
         }
 
         if let Some(&VolumeCommand::JoinSet { replica: joining, .. }) = self.volume_command() {
             // The lost replica's host may have returned. If that replica is still in the set, or rejoins it first, the
             // replacement goes instead.
-            let old_is_in_sync = rebuild.from.is_some_and(|from| old.set.contains(&from));
+            let old_is_in_sync = rebuild.from.is_some_and(|from| old.in_sync.contains(&from));
             let new_is_needless = id == rebuild.to && joining == rebuild.to && old_is_in_sync;
             let old_is_replaced = Some(id) == rebuild.from && joining == rebuild.to;
             let old_has_caught_up = id == rebuild.to && Some(joining) == rebuild.from;
@@ -388,20 +395,20 @@ impl ClusterStateTransition<'_> {
 
     /// This volume's part in a VM migration, if the proposal requests one.
     fn migrated_with_vm(&self, old: &Volume) -> Option<&VolumeMigratingWithVm> {
-        let Some(VmCommand::BeginMove { vm, along, .. }) = self.vm_command() else { return None };
-        along.iter().find(|request| request.volume == old.id && old.user == Some(*vm))
+        let Some(VmCommand::BeginMigration { vm, migrating_volumes, .. }) = self.vm_command() else { return None };
+        migrating_volumes.iter().find(|request| request.volume == old.id && old.attached_vm == Some(*vm))
     }
 
     /// True if a VM migration that failed, for whatever reason, removes a replica that it created and that was not in
     /// sync.
     fn is_reverted(&self, old: &Volume, moving: StorageMigration, id: ReplicaId) -> bool {
-        id == moving.to && !old.set.contains(&id) && self.migration_failed(moving.op)
+        id == moving.to && !old.in_sync.contains(&id) && self.migration_failed(moving.op)
     }
 
     /// True if this transition failed a VM migration.
     fn migration_failed(&self, op: OpId) -> bool {
         let ran = self.vm_migration(op).is_some_and(|operation| operation.ended.is_none());
-        ran && self.after.operations.get(&op).is_some_and(|now| now.ended.is_some() && !now.is_done())
+        ran && self.after.operations.get(&op).is_some_and(|now| now.ended.is_some() && !now.has_succeeded())
     }
 
     /// The operation before the transition, if it is a VM migration.
@@ -411,69 +418,73 @@ impl ClusterStateTransition<'_> {
 
     /// Checks the in-sync set, its version and the authority (safety rules 12 and 15). Entries about the set name the
     /// version, so raising it voids those that were based on an earlier set.
-    fn check_set(&self, old: &Volume, new: &Volume) -> CheckResult {
+    fn check_in_sync_set(&self, old: &Volume, new: &Volume) -> CheckResult {
         let what = || describe_change(old, new);
-        let has_changed = !old.replicas.keys().eq(new.replicas.keys()) || old.set != new.set;
+        let has_changed = !old.replicas.keys().eq(new.replicas.keys()) || old.in_sync != new.in_sync;
         // `LeaveSet` raises the version even if the set stays the same, to void a pending `JoinSet`.
         let is_leave =
             matches!(self.volume_command(), Some(&VolumeCommand::LeaveSet { volume, .. }) if volume == old.id);
         // Finishing a snapshot decides which of its replicas stay, so it counts even if all do.
         let must_rise = has_changed || is_leave || self.finishes_snapshot(old);
-        let expected = if must_rise { old.version.saturating_add(1) } else { old.version };
+        let expected = if must_rise { old.set_version.saturating_add(1) } else { old.set_version };
         let rule = "the version rises by one with each entry about the replicas, and only then";
-        require(new.version == expected, rule, what)?;
+        require(new.set_version == expected, rule, what)?;
 
         // An operator has declared the whole set lost and chosen a stale replica. The rules below do not apply to that.
-        if let Some(accepted) = self.accepted_replica(old).filter(|accepted| new.set.contains(accepted)) {
-            let is_only = new.replicas.len() == 1 && new.set.len() == 1 && new.authority == accepted;
+        if let Some(accepted) = self.forced_stale_replica(old).filter(|accepted| new.in_sync.contains(accepted)) {
+            let is_only = new.replicas.len() == 1 && new.in_sync.len() == 1 && new.authoritative_replica == accepted;
             let rule = "an accepted replica becomes the volume's only one";
             return require(is_only && is_healthy(new, accepted), rule, what);
         }
 
         // Only the writer knows that a replica has caught up with every acknowledged write.
-        for &id in new.set.difference(&old.set) {
+        for &id in new.in_sync.difference(&old.in_sync) {
             let reported = matches!(self.volume_command(),
                 Some(&VolumeCommand::JoinSet { volume, replica, version, .. })
-                    if volume == old.id && replica == id && version == old.version);
+                    if volume == old.id && replica == id && version == old.set_version);
             let rule = "only the writer adds replicas to the set, at its current version";
             require(reported && is_healthy(new, id) && self.is_from_writer(old), rule, what)?;
         }
-        for &id in old.set.difference(&new.set) {
+        for &id in old.in_sync.difference(&new.in_sync) {
             let rule = "a replica leaves the set only if the writer drops it, or it is removed";
             require(self.may_leave_set(old, new, id), rule, what)?;
         }
 
         // A replica that has failed or was never created may still be in the set, so a non-empty set is not enough.
         let removes_healthy =
-            old.set.difference(&new.set).any(|id| !new.replicas.contains_key(id) && is_healthy(old, *id));
-        let keeps_healthy = new.set.iter().any(|id| is_healthy(old, *id));
+            old.in_sync.difference(&new.in_sync).any(|id| !new.replicas.contains_key(id) && is_healthy(old, *id));
+        let keeps_healthy = new.in_sync.iter().any(|id| is_healthy(old, *id));
         require(!removes_healthy || keeps_healthy, "the last healthy replica is never removed", what)?;
         // Otherwise two starts could choose different replicas, and show the guest two versions of an unacknowledged
         // write.
         let rule = "the authority changes only when it leaves the set";
-        require(old.authority == new.authority || !new.set.contains(&old.authority), rule, what)
+        require(
+            old.authoritative_replica == new.authoritative_replica || !new.in_sync.contains(&old.authoritative_replica),
+            rule,
+            what,
+        )
     }
 
     /// True if the entry may take this replica out of the in-sync set: the writer evicts it, it is removed altogether,
     /// or it is on the failed host of a VM that restarts elsewhere.
     fn may_leave_set(&self, old: &Volume, new: &Volume, id: ReplicaId) -> bool {
         let reported = matches!(self.volume_command(), Some(&VolumeCommand::LeaveSet { volume, replica, version, .. })
-            if volume == old.id && replica == id && version == old.version);
+            if volume == old.id && replica == id && version == old.set_version);
         // Only the current writer knows that a replica has missed a write.
         let is_evicted = reported && self.is_from_writer(old);
         let is_removed = !new.replicas.contains_key(&id) && self.may_remove(old, id);
 
         // Or its host stopped responding, and the VM is restarted elsewhere.
-        let owner = old.user.and_then(|vm| self.before.vms.get(&vm)).and_then(|vm| vm.phase.owner());
+        let owner = old.attached_vm.and_then(|vm| self.before.vms.get(&vm)).and_then(|vm| vm.phase.owner());
         let is_on_owner = owner.map(|owner| owner.node) == self.before.node_of_replica(old, id);
         // The set is never emptied, so its last member stays even on a failed host.
-        let is_lost = self.restarts_vm_of(old) && is_on_owner && !new.set.is_empty();
+        let is_lost = self.restarts_vm_of(old) && is_on_owner && !new.in_sync.is_empty();
 
         is_evicted || is_removed || is_lost
     }
 
     fn check_storage_migration(&self, old: &Volume, new: &Volume) -> CheckResult {
-        match (old.moving, new.moving) {
+        match (old.migration, new.migration) {
             (None, None) => Ok(()),
             (None, Some(is)) => self.check_migration_start(old, new, is),
             (Some(was), Some(is)) => self.check_migration_progress(old, new, was, is),
@@ -483,17 +494,17 @@ impl ClusterStateTransition<'_> {
 
     /// Checks that a new storage migration was requested by this entry, by itself or as part of a VM migration.
     fn check_migration_start(&self, old: &Volume, new: &Volume, moving: StorageMigration) -> CheckResult {
-        let moves_alone = matches!(self.volume_command(), Some(&VolumeCommand::BeginVolumeMove { volume, from, .. })
+        let moves_alone = matches!(self.volume_command(), Some(&VolumeCommand::BeginStorageMigration { volume, from, .. })
             if volume == old.id && from == moving.from);
         let moves_with_vm = self.migrated_with_vm(old).is_some_and(|request| request.from == moving.from);
         let requested = moving.op == self.proposal.id && (moves_alone || moves_with_vm);
-        // `kept` says that the new replica was compared and found equal, which cannot be true yet.
+        // `verified` says that the new replica was compared and found equal, which cannot be true yet.
         let rule = "a storage migration starts only on request";
-        require(requested && moving.kept.is_none(), rule, || describe_change(old, new))
+        require(requested && moving.verified.is_none(), rule, || describe_change(old, new))
     }
 
-    /// Checks a storage migration that continues. It copies the replica `from` to `to`, and `kept` is set once the two
-    /// were compared and found equal.
+    /// Checks a storage migration that continues. It copies the replica `from` to `to`, and `verified` is set once the
+    /// two were compared and found equal.
     fn check_migration_progress(
         &self,
         old: &Volume,
@@ -508,17 +519,18 @@ impl ClusterStateTransition<'_> {
         let is_reversed = was.op == is.op && was.from == is.to && was.to == is.from && self.migration_failed(was.op);
         require(is_same || is_reversed, "a storage migration never changes, except to roll back", what)?;
         if is_reversed {
-            let was_copied = old.set.contains(&was.to) && (is.kept.is_none() || is.kept == was.kept);
+            let was_copied = old.in_sync.contains(&was.to) && (is.verified.is_none() || is.verified == was.verified);
             return require(was_copied, "only a fully copied storage migration is reversed", what);
         }
 
         // A new replica that leaves the in-sync set may miss writes, so its comparison no longer counts.
-        let has_left_set = is.kept.is_none() && !new.set.contains(&is.to);
-        let reported = matches!(self.volume_command(), Some(&VolumeCommand::Compared { volume, op, version, .. })
-            if volume == old.id && op == is.op && version == old.version);
-        let is_compared = reported && was.kept.is_none() && old.set.contains(&was.to) && self.is_from_writer(old);
+        let has_left_set = is.verified.is_none() && !new.in_sync.contains(&is.to);
+        let reported = matches!(self.volume_command(), Some(&VolumeCommand::RecordComparison { volume, op, version, .. })
+            if volume == old.id && op == is.op && version == old.set_version);
+        let is_compared =
+            reported && was.verified.is_none() && old.in_sync.contains(&was.to) && self.is_from_writer(old);
         let rule = "a copy counts as equal when its writer compared it";
-        require(was.kept == is.kept || has_left_set || is_compared, rule, what)
+        require(was.verified == is.verified || has_left_set || is_compared, rule, what)
     }
 
     /// Checks which replicas are left when a storage migration ends. Normally success removes the old one, and failure
@@ -532,10 +544,10 @@ impl ClusterStateTransition<'_> {
         // A user may also want to keep both.
         let is_host_lost = self.restarts_vm_of(old) || self.proposal.command.declares_dead();
         let vm_migration_is_over = self.vm_migration(moving.op).is_some_and(|operation| operation.ended.is_some());
-        // After the VM's migration has ended, `Cancel` asks for that. `Compared` ends it if the replicas differ during
-        // a rollback: an operator then has to decide which is right.
+        // After the VM's migration has ended, `Cancel` asks for that. `RecordComparison` ends it if the replicas differ
+        // during a rollback: an operator then has to decide which is right.
         let abandons = matches!(self.proposal.command,
-            Command::Cancel { op } | Command::Volume(VolumeCommand::Compared { op, .. }) if op == moving.op);
+            Command::Cancel { op } | Command::Volume(VolumeCommand::RecordComparison { op, .. }) if op == moving.op);
         let is_allowed = match (keeps_old, keeps_new) {
             (true, true) => is_host_lost || (vm_migration_is_over && abandons),
             (true, false) | (false, true) => true,
@@ -548,16 +560,16 @@ impl ClusterStateTransition<'_> {
             return Ok(());
         }
 
-        // `kept` says that the comparison found the two equal. A replica that is alone in the in-sync set has nothing
-        // to be compared with.
-        let new_was_alone = old.set.len() == 1 && old.set.contains(&moving.to);
+        // `verified` says that the comparison found the two equal. A replica that is alone in the in-sync set has
+        // nothing to be compared with.
+        let new_was_alone = old.in_sync.len() == 1 && old.in_sync.contains(&moving.to);
         let rule = "the old replica is removed only after the new one was verified";
-        require(moving.kept.is_some() || new_was_alone, rule, what)?;
+        require(moving.verified.is_some() || new_was_alone, rule, what)?;
         require(is_healthy(new, moving.to), "the old replica is removed only if the new one is usable", what)
     }
 
     fn restarts_vm_of(&self, volume: &Volume) -> bool {
-        matches!(self.vm_command(), Some(&VmCommand::Restart { vm, .. }) if volume.user == Some(vm))
+        matches!(self.vm_command(), Some(&VmCommand::RestartElsewhere { vm, .. }) if volume.attached_vm == Some(vm))
     }
 
     fn names_generation_of(&self, old: &Volume) -> bool {
@@ -570,13 +582,14 @@ impl ClusterStateTransition<'_> {
 
     /// True if the proposer has the right to write to the volume at the generation that it names.
     fn is_from_writer(&self, old: &Volume) -> bool {
-        let is_proposer = |writer: Owner| writer.node == self.proposal.by && self.before.is_current(writer);
+        let is_proposer =
+            |writer: Owner| writer.node == self.proposal.proposer && self.before.is_current_incarnation(writer);
         self.names_generation_of(old) && self.before.writer(old).is_some_and(is_proposer)
     }
 
     /// The hold on the volume, if it must not be interrupted.
     fn blocking_hold(&self, old: &Volume) -> Option<OfflineVolumeHold> {
-        old.holder.filter(|held| self.before.is_current(held.owner) && !held.purpose.is_preemptible())
+        old.hold.filter(|held| self.before.is_current_incarnation(held.owner) && !held.purpose.is_preemptible())
     }
 }
 

@@ -24,12 +24,12 @@ impl ClusterState {
         let mut replicas = BTreeSet::new();
         for (id, volume) in self.volumes.iter() {
             // IDs count up from 1. One above the counter would be issued a second time (safety rule 19).
-            let is_keyed = *id == volume.id && id.0 > 0 && *id <= self.last_volume;
+            let is_keyed = *id == volume.id && id.0 > 0 && *id <= self.last_volume_id;
             let rule = "a volume is keyed by its ID, which is not above the last issued";
             require(is_keyed, rule, || volume.name.clone())?;
             require(names.insert(&volume.name), "names of volumes are unique", || volume.name.clone())?;
             for replica in volume.replicas.keys() {
-                let own = replicas.insert(replica) && replica.0 > 0 && *replica <= self.last_replica;
+                let own = replicas.insert(replica) && replica.0 > 0 && *replica <= self.last_replica_id;
                 let rule = "a replica belongs to one volume, with an ID not above the last issued";
                 require(own, rule, || replica.to_string())?;
             }
@@ -39,7 +39,7 @@ impl ClusterState {
         }
 
         for vm in self.vms.values() {
-            let is_own = |volume: &Volume| volume.user == Some(vm.id);
+            let is_own = |volume: &Volume| volume.attached_vm == Some(vm.id);
             let has_all = vm.spec.disks.iter().all(|disk| self.volumes.get(&disk.volume).is_some_and(is_own));
             require(has_all, "a VM's volumes exist and are its own", || vm.spec.name.clone())?;
         }
@@ -53,7 +53,7 @@ impl ClusterState {
         for (id, pool) in self.pools.iter() {
             let location = || self.pool_location(*id);
             // IDs count up from 1. One above the counter would be issued a second time (safety rule 19).
-            let is_keyed = *id == pool.id && id.0 > 0 && *id <= self.last_pool;
+            let is_keyed = *id == pool.id && id.0 > 0 && *id <= self.last_pool_id;
             require(is_keyed, "a pool is keyed by its ID, which is not above the last issued", location)?;
             require(self.nodes.contains_key(&pool.node), "a pool's node is a member", location)?;
             require(names.insert((pool.node, &pool.name)), "names of pools are unique on their node", location)?;
@@ -67,7 +67,11 @@ impl ClusterState {
         let has_valid_name = match &volume.snapshot {
             Some(snapshot) => {
                 // A snapshot is read-only, so no VM has it and no import fills it. Its name is `VOLUME@LABEL`.
-                require(volume.user.is_none() && !volume.incomplete, "a snapshot is never attached", name)?;
+                require(
+                    volume.attached_vm.is_none() && !volume.import_incomplete,
+                    "a snapshot is never attached",
+                    name,
+                )?;
                 volume.name.split_once('@').is_some_and(|(_, label)| label == snapshot.label)
             }
             None => check_name("volume", &volume.name).is_ok(),
@@ -75,10 +79,10 @@ impl ClusterState {
         require(has_valid_name && check_size(volume.size).is_ok(), "a volume has a valid name and size", name)?;
 
         // A VM starts only from the in-sync set, and the authority decides between its members (safety rules 12, 15).
-        require(!volume.set.is_empty(), "an in-sync set is never empty", name)?;
-        let known = volume.set.iter().all(|id| volume.replicas.contains_key(id));
+        require(!volume.in_sync.is_empty(), "an in-sync set is never empty", name)?;
+        let known = volume.in_sync.iter().all(|id| volume.replicas.contains_key(id));
         require(known, "the set contains only replicas of the volume", name)?;
-        require(volume.set.contains(&volume.authority), "the authority is in the set", name)?;
+        require(volume.in_sync.contains(&volume.authoritative_replica), "the authority is in the set", name)?;
         require(volume.replicas.len() <= REPLICAS_MAX, "everything is bounded", name)?;
         // `mismatched` lists replicas that a comparison found to differ, which takes at least two.
         let is_valid_mismatch =
@@ -92,24 +96,32 @@ impl ClusterState {
     }
 
     /// At most one writer, and none before all replicas are created. The writer is the owner of the volume's VM
-    /// (`user`), or else a node that holds the volume for work such as an import (`holder`).
+    /// (`attached_vm`), or else a node that holds the volume for work such as an import (`hold`).
     fn check_volume_writer(&self, volume: &Volume) -> CheckResult {
         let name = || describe_volume(volume);
-        let vm = volume.user.and_then(|id| self.vms.get(&id));
+        let vm = volume.attached_vm.and_then(|id| self.vms.get(&id));
         let is_listed = vm.is_some_and(|vm| vm.spec.disks.iter().any(|disk| disk.volume == volume.id));
-        require(volume.user.is_none() || is_listed, "a volume's user is a VM that lists it", name)?;
+        require(volume.attached_vm.is_none() || is_listed, "a volume's user is a VM that lists it", name)?;
 
         let owner = vm.and_then(|vm| vm.phase.owner());
-        if let Some(held) = volume.holder {
+        if let Some(held) = volume.hold {
             require(owner.is_none(), "nobody holds a volume of a running VM", name)?;
-            require(self.has_existed(held.owner), "a holder is a past or current incarnation of its node", name)?;
+            require(
+                self.is_known_incarnation(held.owner),
+                "a holder is a past or current incarnation of its node",
+                name,
+            )?;
             let is_import = held.purpose == VolumeHoldPurpose::Import;
-            require(!is_import || volume.user.is_none(), "a volume being imported is not attached", name)?;
+            require(!is_import || volume.attached_vm.is_none(), "a volume being imported is not attached", name)?;
         }
-        require(volume.user.is_none() || !volume.incomplete, "a partially imported volume is not attached", name)?;
+        require(
+            volume.attached_vm.is_none() || !volume.import_incomplete,
+            "a partially imported volume is not attached",
+            name,
+        )?;
 
         let writer = self.writer(volume);
-        require(writer == owner.or(volume.holder.map(|held| held.owner)), "a volume has at most one writer", name)?;
+        require(writer == owner.or(volume.hold.map(|held| held.owner)), "a volume has at most one writer", name)?;
         // A member of the in-sync set must have every acknowledged write, which it cannot before it exists.
         let is_created = volume.pending_replicas().next().is_none();
         let rule = "nobody writes to a volume before all replicas in its set are created";
@@ -120,18 +132,19 @@ impl ClusterState {
 
     /// Checks the storage migration in progress, if any. It copies the replica `from` to the new replica `to`.
     fn check_storage_migration(&self, volume: &Volume) -> CheckResult {
-        let Some(moving) = volume.moving else { return Ok(()) };
+        let Some(moving) = volume.migration else { return Ok(()) };
         let name = || describe_volume(volume);
         let has_both = moving.from != moving.to
             && volume.replicas.contains_key(&moving.from)
             && volume.replicas.contains_key(&moving.to);
         require(has_both, "a volume migrates from one of its replicas to another", name)?;
 
-        // `kept` says that the two were compared and found equal. Outside the in-sync set the new one may miss writes.
-        let complete = moving.kept.is_none() || volume.set.contains(&moving.to);
+        // `verified` says that the two were compared and found equal. Outside the in-sync set the new one may miss
+        // writes.
+        let complete = moving.verified.is_none() || volume.in_sync.contains(&moving.to);
         require(complete, "the old replica is only kept for as long as the new one is in the set", name)?;
         let same = self.operations.get(&moving.op).is_some_and(|operation| match operation.kind {
-            OperationKind::MoveVolume { volume: id, from, to, .. } => {
+            OperationKind::MigrateVolume { volume: id, from, to, .. } => {
                 operation.ended.is_none() && id == volume.id && from == moving.from && to == moving.to
             }
             // The volume migrates with its VM. The surplus replica is removed only after the VM has arrived or failed
@@ -144,8 +157,8 @@ impl ClusterState {
 }
 
 pub(super) fn describe_volume(volume: &Volume) -> String {
-    let Volume { name, generation, version, set, authority, user, holder, .. } = volume;
+    let Volume { name, generation, set_version, in_sync, authoritative_replica, attached_vm, hold, .. } = volume;
     format!(
-        "volume {name} ({generation}, version {version}, set {set:?} of {authority}, user {user:?}, holder {holder:?})"
+        "volume {name} ({generation}, version {set_version}, set {in_sync:?} of {authoritative_replica}, user {attached_vm:?}, holder {hold:?})"
     )
 }

@@ -26,7 +26,7 @@ pub fn live_blockers(state: &ClusterState, spec: &VmSpec, from: &Node, to: &Node
 
 /// Blocks a source that cannot track dirty pages: without that, the memory of a running guest cannot be copied.
 fn check_tracking(from: &Node) -> Option<PlacementBlocker> {
-    let reason = &from.facts.tracking_refused;
+    let reason = &from.capabilities.dirty_tracking_error;
     if reason.is_empty() {
         return None;
     }
@@ -37,13 +37,13 @@ fn check_tracking(from: &Node) -> Option<PlacementBlocker> {
 /// QEMU loads the state of its own version and of older ones. A newer one may save a section that an older one rejects,
 /// and may do so only in a later epoch.
 fn check_qemu(state: &ClusterState, from: &Node, to: &Node) -> Option<PlacementBlocker> {
-    let here = &from.facts.qemu;
-    let there = &to.facts.qemu;
+    let here = &from.capabilities.qemu;
+    let there = &to.capabilities.qemu;
     // Below this level both hosts need the very same build.
     let builds_may_differ = state.level >= HEALING_SINCE;
     let message = if there.is_empty() {
         format!("{} has no QEMU", to.name)
-    } else if here == there || (builds_may_differ && to.facts.loads_state_of(&from.facts)) {
+    } else if here == there || (builds_may_differ && to.capabilities.loads_state_of(&from.capabilities)) {
         return None;
     } else if builds_may_differ {
         format!("the QEMU on {} is older: {there}, and {here} on {}", to.name, from.name)
@@ -55,8 +55,8 @@ fn check_qemu(state: &ClusterState, from: &Node, to: &Node) -> Option<PlacementB
 
 /// Blocks a migration between KVM and emulation (TCG): a running guest cannot change from one to the other.
 fn check_accelerator(from: &Node, to: &Node) -> Option<PlacementBlocker> {
-    let here = &from.facts.accelerator;
-    let there = &to.facts.accelerator;
+    let here = &from.capabilities.accelerator;
+    let there = &to.capabilities.accelerator;
     if here == there {
         return None;
     }
@@ -68,8 +68,8 @@ fn check_accelerator(from: &Node, to: &Node) -> Option<PlacementBlocker> {
 /// it.
 fn check_tsc(from: &Node, to: &Node) -> Option<PlacementBlocker> {
     // A host reports no TSC if QEMU emulates it, or if nothing is known.
-    let here = from.facts.tsc()?;
-    let there = to.facts.tsc()?;
+    let here = from.capabilities.tsc()?;
+    let there = to.capabilities.tsc()?;
     if there.supports(here.khz) {
         return None;
     }
@@ -84,8 +84,8 @@ fn check_tsc(from: &Node, to: &Node) -> Option<PlacementBlocker> {
 /// vulnerabilities; some CPU models expose everything.
 fn check_cpus(spec: &VmSpec, from: &Node, to: &Node) -> Option<PlacementBlocker> {
     // A host reports no CPU if QEMU emulates it, or if it is unknown.
-    let (vendor, model) = from.facts.cpu()?;
-    let (other_vendor, other_model) = to.facts.cpu()?;
+    let (vendor, model) = from.capabilities.cpu()?;
+    let (other_vendor, other_model) = to.capabilities.cpu()?;
     // Flags follow the model after commas.
     let cpu = spec.cpu.split(',').next().unwrap_or_default();
     let message = if vendor != other_vendor {
@@ -110,8 +110,8 @@ fn check_cpus(spec: &VmSpec, from: &Node, to: &Node) -> Option<PlacementBlocker>
 fn check_firmware(spec: &VmSpec, from: &Node, to: &Node) -> Option<PlacementBlocker> {
     // Only a guest that boots by UEFI has this volume.
     spec.firmware()?;
-    let here = from.facts.firmware(spec.secure_boot)?;
-    let there = to.facts.firmware(spec.secure_boot)?;
+    let here = from.capabilities.firmware(spec.secure_boot)?;
+    let there = to.capabilities.firmware(spec.secure_boot)?;
     if here == there {
         return None;
     }

@@ -66,7 +66,7 @@ impl VmScheduler<'_> {
             risks.push(RackRisk::Volumes(volumes));
         }
 
-        let vms = self.plan_failover_of(rack).down;
+        let vms = self.plan_failover_of(rack).stays_down;
         if !vms.is_empty() {
             risks.push(RackRisk::Vms(vms));
         }
@@ -105,7 +105,7 @@ impl VmScheduler<'_> {
         let in_rack = |other: NodeId| self.state.nodes.get(&other).is_some_and(|other| other.shares_rack_with(node));
         let mut conflicts = 0;
 
-        for vm in related_vms(&self.apart, guest.id, &guest.placement.apart_from) {
+        for vm in related_vms(&self.anti_affinity, guest.id, &guest.placement.apart_from) {
             // A VM that is migrating counts at its target.
             if self.destination(vm).or(self.location(vm)).is_some_and(in_rack) {
                 conflicts += 1;

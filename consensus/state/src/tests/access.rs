@@ -23,7 +23,7 @@ fn user_names_and_keys_are_unique() {
     cluster.accept(N1, AccessCommand::SetRole { name: "backup".into(), role: AccessRole::Admin, scope: None });
     cluster.accept(N1, AccessCommand::SetKey { name: "backup".into(), key: [2; 32] });
     let user = &cluster.state.access.users["backup"];
-    assert_eq!((user.role, user.key), (AccessRole::Admin, [2; 32]));
+    assert_eq!((user.role, user.key_hash), (AccessRole::Admin, [2; 32]));
 
     let remove = Command::from(AccessCommand::RemoveUser { name: "backup".into() });
     cluster.accept(N1, remove.clone());
@@ -32,22 +32,22 @@ fn user_names_and_keys_are_unique() {
 
 #[test]
 fn users_need_their_level_and_are_limited() {
-    assert!(matches!(ClusterStateFixture::with_data().refuse(N1, add("early", 1)), Refusal::NotYet { .. }));
+    assert!(matches!(ClusterStateFixture::with_data().refuse(N1, add("early", 1)), Refusal::LevelTooLow { .. }));
     let mut cluster = upgraded(ClusterStateFixture::with_data());
     for key in (0..=u8::MAX).take(USERS_MAX) {
         cluster.accept(N1, add(&format!("u{key}"), key));
     }
-    assert!(matches!(cluster.refuse(N1, add("late", u8::MAX)), Refusal::Full { .. }));
+    assert!(matches!(cluster.refuse(N1, add("late", u8::MAX)), Refusal::LimitReached { .. }));
 }
 
 #[test]
 fn first_https_ca_is_kept() {
     let mut cluster = upgraded(ClusterStateFixture::with_data());
-    let offer = |certificate: Vec<u8>| Command::from(AccessCommand::OfferAuthority { certificate });
+    let offer = |certificate: Vec<u8>| Command::from(AccessCommand::OfferCaCertificate { certificate });
     cluster.refuse(N1, offer(vec![1; CERTIFICATE_MAX + 1]));
     cluster.accept(N1, offer(vec![1]));
     cluster.accept(N2, offer(vec![2]));
-    assert_eq!(cluster.state.access.authority, [1]);
+    assert_eq!(cluster.state.access.ca_certificate, [1]);
 }
 
 #[test]
@@ -56,11 +56,11 @@ fn remote_user_changes_need_admin_and_are_attributed() {
     cluster.accept(N1, add("root", 2));
     let by_root = |id| Proposal {
         id: op_id(id),
-        by: N1,
+        proposer: N1,
         at: NOON,
         user: Some("root".into()),
         scope: None,
-        trigger: None,
+        automatic_reason: None,
         command: add("backup", 1),
     };
     assert!(cluster.state.clone().apply(9_998, &by_root(9_998)).outcome.into_result().is_err());

@@ -5,7 +5,7 @@ use crate::{
     BackupCommand,
     backup::{
         BackupJobId, BackupJobSettings, BackupReport, BackupTask, BackupTaskId, BackupTaskResult, BackupWork,
-        ProofSettings, RecordedBackup, RepositoryId, RepositorySettings, SecretsId, VmSelection,
+        RecordedBackup, RepositoryId, RepositorySettings, RestoreTestSettings, SecretsId, VmSelection,
     },
     feature_level::BACKUPS_SINCE,
     limits::{BACKUP_ATTEMPTS_MAX, BACKUP_CLOCK_SKEW_MS_MAX},
@@ -35,9 +35,9 @@ pub(super) fn job_settings(repository: RepositoryId) -> BackupJobSettings {
         repository,
         vms: VmSelection::AllExcept([VmId(9)].into()),
         schedule: "daily 02:00".into(),
-        zone: "UTC".into(),
-        keep: "7d".into(),
-        proof: Some(ProofSettings { check: Some("true".into()), timeout_ms: 60_000 }),
+        time_zone: "UTC".into(),
+        retention: "7d".into(),
+        restore_test: Some(RestoreTestSettings { check: Some("true".into()), timeout_ms: 60_000 }),
         paused: false,
         overdue_after_ms: DAY_MS,
         protects_backups: false,
@@ -49,7 +49,8 @@ pub(super) fn job_settings(repository: RepositoryId) -> BackupJobSettings {
 pub(super) fn restore_volume(name: &str, repository: RepositoryId, pools: &[PoolId]) -> BackupCommand {
     let size = 8 << 20;
     let missing = MissingUnits::covering(8 << 20, core::iter::once(0..2 * RESTORE_CHUNK_BYTES));
-    let restore = VolumeRestore { repository, backup: 5, disk: "data".into(), missing, test: None, failure: None };
+    let restore =
+        VolumeRestore { repository, backup: 5, disk: "data".into(), missing, restore_test: None, failure: None };
     BackupCommand::RestoreVolume { name: name.into(), size, pools: pools.into(), restore }
 }
 
@@ -57,9 +58,9 @@ pub(super) fn backed_up(backup: u64) -> BackupTaskResult {
     BackupTaskResult::BackedUp(BackupReport { backup, time: NOON + backup, ..BackupReport::default() })
 }
 
-pub(super) fn adopt(expect: u64, backup: u64) -> BackupCommand {
+pub(super) fn adopt(expected_version: u64, backup: u64) -> BackupCommand {
     let backups = vec![(backup, RecordedBackup { vm: "web".into(), time: NOON })];
-    BackupCommand::AdoptBackups { repository: VAULT, expect, backups }
+    BackupCommand::AdoptBackups { repository: VAULT, expected_version, backups }
 }
 
 /// A stopped VM with a volume, a repository and a job.
@@ -100,11 +101,14 @@ impl ClusterStateFixture {
         let expect = self.state.backups.repositories[&VAULT].settings.clone();
         let mut settings = expect.clone();
         change(&mut settings);
-        self.accept(N1, BackupCommand::ChangeRepository { repository: VAULT, expect: expect.into(), settings });
+        self.accept(
+            N1,
+            BackupCommand::ChangeRepository { repository: VAULT, expected_settings: expect.into(), settings },
+        );
     }
 
     fn rewind(&self) -> BackupCommand {
-        BackupCommand::RewindBackupJob { job: NIGHTLY, expect: self.state.backups.jobs[&NIGHTLY].last_due }
+        BackupCommand::RewindBackupJob { job: NIGHTLY, expected_due_at: self.state.backups.jobs[&NIGHTLY].last_due_at }
     }
 
     fn run_newest_task(&mut self, result: BackupTaskResult) {
@@ -140,7 +144,7 @@ fn last_failure_and_last_success_are_kept() {
         .backups
         .tasks
         .values()
-        .map(|it| (it.is_backup(), it.succeeded().is_some(), it.failure().is_some()))
+        .map(|it| (it.is_backup(), it.succeeded_at().is_some(), it.failure().is_some()))
         .collect();
     assert_eq!(
         kinds,
@@ -189,8 +193,8 @@ fn task_that_crashes_its_daemon_is_given_up() {
 fn only_the_current_writer_records_restored_units() {
     let mut cluster = with_job();
     cluster.accept(N1, restore_volume("copy", VAULT, &[P1]));
-    let volume = cluster.state.last_volume;
-    let replica = cluster.state.last_replica;
+    let volume = cluster.state.last_volume_id;
+    let replica = cluster.state.last_replica_id;
     cluster.accept(N1, VolumeCommand::ReplicaMade { volume, replica });
     let record = |generation, unit| BackupCommand::RecordRestored {
         volume,
@@ -211,7 +215,7 @@ fn only_the_current_writer_records_restored_units() {
     cluster.refuse_with(N1, BackupCommand::RemoveRepository { repository: VAULT }, "being restored");
 
     cluster.accept(N2, hold(&cluster, N2, 1, VolumeHoldPurpose::Export));
-    assert!(matches!(cluster.refuse(N1, record(1, 1)), Refusal::VolumeGeneration { .. }));
+    assert!(matches!(cluster.refuse(N1, record(1, 1)), Refusal::StaleVolumeGeneration { .. }));
     assert!(matches!(cluster.refuse(N1, record(2, 1)), Refusal::NotTheWriter { .. }));
     cluster.accept(N2, record(2, 1));
     assert_eq!(
@@ -225,15 +229,15 @@ fn restore_test_joins_no_other_vm_and_no_network() {
     let mut cluster = with_job();
     let mut create = restore_volume("proof", VAULT, &[P1]);
     if let BackupCommand::RestoreVolume { restore, .. } = &mut create {
-        restore.test = Some(BackupTaskId(1));
+        restore.restore_test = Some(BackupTaskId(1));
     }
     cluster.accept(N1, create);
-    let volume = cluster.state.last_volume;
+    let volume = cluster.state.last_volume_id;
     let spec = VmSpec { disks: vec![AttachedDisk::data(volume)], ..spec("proof") };
     let create = Command::CreateVm { spec: spec.clone(), home: N1, desired: STOP };
     cluster.refuse_with(N1, create, "belongs to a restore test");
     cluster.accept(N1, BackupCommand::RestoreVm { spec: spec.into(), home: N1, desired: STOP, original: None });
-    let vm = cluster.state.last_vm;
+    let vm = cluster.state.last_vm_id;
     let expect = cluster.state.volumes[&volume].generation;
     cluster.refuse_with(N1, VolumeCommand::DetachVolume { vm, volume, expect }, "belongs to a restore test");
 
@@ -285,7 +289,7 @@ fn vm_that_takes_the_name_of_a_deleted_one_joins_its_job() {
     cluster.accept(N1, Command::CreateVm { spec: spec("web"), home: N1, desired: STOP });
     assert_eq!(unreplaced(&cluster), "");
     cluster.accept(N1, begin_run(1));
-    assert_eq!(cluster.newest_task().vm, Some(cluster.state.last_vm));
+    assert_eq!(cluster.newest_task().vm, Some(cluster.state.last_vm_id));
 }
 
 #[test]
@@ -331,9 +335,9 @@ fn cluster_with_a_node_of_level_7_records_nothing_that_it_would_not() {
     cluster.accept(N1, VmCommand::DeleteVm { vm: WEB });
 
     let job = &cluster.state.backups.jobs[&NIGHTLY];
-    assert!(job.earlier_dues.is_empty() && job.deleted_vms.is_empty() && cluster.inventory().is_empty());
+    assert!(job.earlier_due_times.is_empty() && job.deleted_vms.is_empty() && cluster.inventory().is_empty());
     let prune_now = BackupCommand::QueueBackupTask { repository: VAULT, vm: None, work: BackupWork::PruneNow };
     for command in [adopt(0, 2), cluster.rewind(), prune_now] {
-        assert!(matches!(cluster.refuse(N1, command), Refusal::NotYet { .. }));
+        assert!(matches!(cluster.refuse(N1, command), Refusal::LevelTooLow { .. }));
     }
 }

@@ -40,10 +40,10 @@ fn fault_needs_a_matching_permission() {
         refused(&mut cluster, N3, begin_fault(permission, FaultKind::Kill)),
         FaultRefusal::OtherNodes { node: N3 }
     );
-    assert_eq!(refused(&mut cluster, N1, begin_fault(op_id(99), FaultKind::Kill)), FaultRefusal::AllowedAnew);
+    assert_eq!(refused(&mut cluster, N1, begin_fault(op_id(99), FaultKind::Kill)), FaultRefusal::PermissionReplaced);
     cluster.now = NOON + 3_600_000 - 59_999;
     let late = refused(&mut cluster, N1, begin_fault(permission, FaultKind::Kill));
-    assert_eq!(late, FaultRefusal::TooLate { until: NOON + 3_600_000 });
+    assert_eq!(late, FaultRefusal::OutlastsPermission { until: NOON + 3_600_000 });
 
     cluster.now = NOON;
     cluster.accept(N1, begin_fault(permission, FaultKind::Kill));
@@ -52,7 +52,7 @@ fn fault_needs_a_matching_permission() {
     assert!(cluster.last_event().starts_with("n1 is down due to an injected fault until "), "{}", cluster.last_event());
     cluster.accept(N1, end_fault(fault));
     let refusal = refused(&mut cluster, N1, begin_fault(permission, FaultKind::Kill));
-    assert_eq!(refusal, FaultRefusal::UsedUp { operator: "ada".to_string() });
+    assert_eq!(refusal, FaultRefusal::PermissionUsedUp { operator: "ada".to_string() });
     cluster.now = NOON + 3_600_000;
     assert_eq!(refused(&mut cluster, N1, begin_fault(permission, FaultKind::Kill)), FaultRefusal::NotAllowed);
 }
@@ -109,13 +109,13 @@ fn next_fault_waits_until_previous_ends_or_expires() {
     cluster.accept(N1, cut());
     let (fault, _) = active_fault(&cluster).expect("it began");
     let refusal = refused(&mut cluster, N2, cut());
-    assert!(matches!(refusal, FaultRefusal::OneAtATime { node: N1, .. }), "{refusal}");
+    assert!(matches!(refusal, FaultRefusal::AnotherFaultActive { node: N1, .. }), "{refusal}");
     assert_eq!(refused(&mut cluster, N2, end_fault(fault)), FaultRefusal::NotInForce, "it is not n2's");
 
     // Clocks differ.
     cluster.now += 60_000 + CLOCK_SKEW_MS - 1;
     assert_eq!(active_fault(&cluster), None);
-    assert!(matches!(refused(&mut cluster, N2, cut()), FaultRefusal::OneAtATime { .. }));
+    assert!(matches!(refused(&mut cluster, N2, cut()), FaultRefusal::AnotherFaultActive { .. }));
     cluster.now += 1;
     cluster.accept(N2, cut());
 
@@ -141,7 +141,7 @@ fn abort_revokes_permission_and_fault_blocks_until_ended() {
     cluster.accept(N3, allow_faults(&[N2], &[FaultKind::Kill], 1));
     let permission = cluster.state.chaos.permission.as_ref().expect("another one").id;
     let kill = || begin_fault(permission, FaultKind::Kill);
-    assert!(matches!(refused(&mut cluster, N2, kill()), FaultRefusal::OneAtATime { .. }));
+    assert!(matches!(refused(&mut cluster, N2, kill()), FaultRefusal::AnotherFaultActive { .. }));
     cluster.accept(N1, end_fault(fault.id));
     cluster.accept(N2, kill());
 }

@@ -13,7 +13,7 @@ fn repeated_proposal_is_applied_once() {
     let state = cluster.state.clone();
 
     let second = cluster.apply(&proposal);
-    assert_eq!(second.outcome, ApplyOutcome::Owned(Generation(1)));
+    assert_eq!(second.outcome, ApplyOutcome::NewGeneration(Generation(1)));
     assert_eq!(second.outcome, first.outcome);
     assert_eq!(second.index, first.index, "it reports the original index");
     assert_eq!(cluster.state, state);
@@ -24,16 +24,16 @@ fn refused_proposal_stays_refused_on_retry() {
     let mut cluster = ClusterStateFixture::with_web();
     let early = cluster.proposal(N1, begin_migration(1, N2));
     let no = cluster.apply(&early).outcome;
-    assert!(matches!(no, ApplyOutcome::Refused(Refusal::Generation { .. })));
+    assert!(matches!(no, ApplyOutcome::Refused(Refusal::StaleGeneration { .. })));
 
     cluster.accept(N1, claim(0, FIRST_RUN));
     assert_eq!(cluster.apply(&early).outcome, no, "the same proposal would be in order now");
-    assert!(matches!(cluster.propose(N1, begin_migration(1, N2)), ApplyOutcome::Accepted(_)), "a new one is");
+    assert!(matches!(cluster.propose(N1, begin_migration(1, N2)), ApplyOutcome::OperationAccepted(_)), "a new one is");
 }
 
 /// Applies other proposals at `index` until all earlier outcomes are forgotten.
 fn forget_outcomes(cluster: &mut ClusterStateFixture, index: u64) {
-    let limit = ClusterLimits::at(cluster.state.level).outcomes;
+    let limit = ClusterLimits::at_level(cluster.state.level).outcomes;
     for _ in 0..limit {
         // Applied directly: checking the invariants at each step would be too slow.
         let other = cluster.proposal(N2, Command::Cancel { op: op_id(0) });
@@ -52,7 +52,7 @@ fn outcomes_are_forgotten_oldest_first_and_the_generation_still_protects() {
     cluster.state.check().expect("sound");
 
     let again = cluster.apply(&proposal).outcome;
-    assert!(matches!(again, ApplyOutcome::Refused(Refusal::Generation { .. })), "{again:?}");
+    assert!(matches!(again, ApplyOutcome::Refused(Refusal::StaleGeneration { .. })), "{again:?}");
 }
 
 /// A user stops `web`, and another starts it. The first proposal is retried after its outcome was forgotten. Returns
@@ -92,14 +92,14 @@ fn migration_is_deduplicated_after_its_outcome_is_evicted() {
     cluster.state.outcome_order = cluster.state.outcome_order.iter().copied().filter(|id| *id != proposal.id).collect();
     let operations = cluster.state.operations.clone();
 
-    assert_eq!(cluster.apply(&proposal).outcome, ApplyOutcome::Accepted(proposal.id));
+    assert_eq!(cluster.apply(&proposal).outcome, ApplyOutcome::OperationAccepted(proposal.id));
     assert_eq!(cluster.state.operations, operations);
 }
 
 #[test]
 fn event_numbers_continue_after_eviction() {
     let mut cluster = ClusterStateFixture::with_web();
-    let limit = ClusterLimits::at(cluster.state.level).events;
+    let limit = ClusterLimits::at_level(cluster.state.level).events;
     for number in 0..limit + 10 {
         let force = number % 2 == 0;
         cluster.accept(N1, set_desired(DesiredVmState::Stopped { force }));
@@ -115,14 +115,14 @@ fn event_numbers_continue_after_eviction() {
 fn only_expired_tokens_are_evicted() {
     let mut cluster = ClusterStateFixture::three_nodes();
     cluster.now = NOON + 2_000;
-    let limit = ClusterLimits::at(cluster.state.level).tokens;
+    let limit = ClusterLimits::at_level(cluster.state.level).tokens;
     let nodes = 10..10 + limit as u64;
     for node in nodes.clone() {
         cluster.accept(N1, token(NodeId(node), NOON + 9_000));
     }
     assert_eq!(cluster.state.tokens.len(), limit, "those of n2 and n3 expired");
     let late = NodeId(nodes.end);
-    assert!(matches!(cluster.refuse(N1, token(late, NOON + 20_000)), Refusal::Full { .. }));
+    assert!(matches!(cluster.refuse(N1, token(late, NOON + 20_000)), Refusal::LimitReached { .. }));
     cluster.now = NOON + 9_000;
     cluster.accept(N1, token(late, NOON + 20_000));
     assert_eq!(cluster.state.tokens.len(), 1);
@@ -149,7 +149,7 @@ fn vm_limit_rises_with_the_level() {
             let spec = VmSpec { nics: vec![], ..spec(&format!("v{number}")) };
             let proposal = cluster.proposal(N1, Command::CreateVm { spec, home: N1, desired: DesiredVmState::Running });
             let applied = cluster.state.apply(1, &proposal);
-            assert!(matches!(applied.outcome, ApplyOutcome::Created(_)), "{:?}", applied.outcome);
+            assert!(matches!(applied.outcome, ApplyOutcome::VmCreated(_)), "{:?}", applied.outcome);
         }
         cluster.refuse_with(N1, create("late", N1, DesiredVmState::Running), &format!("limit of {limit} VMs"));
         cluster = upgraded(cluster);
@@ -182,16 +182,16 @@ fn running_operations_are_never_evicted() {
         cluster.propose(N1, migrate_vm(vm, 1, N2, migration_options(100)))
     };
     for number in 0..OPERATIONS_MAX {
-        assert!(matches!(begin(&mut cluster, number), ApplyOutcome::Accepted(_)));
+        assert!(matches!(begin(&mut cluster, number), ApplyOutcome::OperationAccepted(_)));
     }
-    assert!(matches!(begin(&mut cluster, OPERATIONS_MAX), ApplyOutcome::Refused(Refusal::Full { .. })));
+    assert!(matches!(begin(&mut cluster, OPERATIONS_MAX), ApplyOutcome::Refused(Refusal::LimitReached { .. })));
 }
 
 #[test]
 fn text_from_peers_is_truncated() {
     let (mut cluster, op) = ClusterStateFixture::with_web_migrating();
     let reason = "é\n".repeat(10_000);
-    cluster.accept(N1, VmCommand::AbortMove { vm: WEB, op, expect: Generation(1), reason });
+    cluster.accept(N1, VmCommand::AbortMigration { vm: WEB, op, expect: Generation(1), reason });
     let Some(OperationResult::Failed { reason }) = cluster.result(op) else { panic!("failed") };
     assert!(reason.len() <= TEXT_MAX && !reason.contains('\n'));
 
@@ -199,14 +199,15 @@ fn text_from_peers_is_truncated() {
     assert_eq!(cluster.web_state().1, stopped(VmStopCause::QemuEnded("x".repeat(TEXT_MAX))));
     assert!(cluster.state.events.iter().all(|event| event.text.len() <= TEXT_MAX));
 
-    let facts = HostCapabilities {
+    let capabilities = HostCapabilities {
         qemu: "q".repeat(10_000),
         bridges: (0..1_000).map(|number| format!("br{number}")).collect(),
         extra: (0..1_000).map(|number| (number.to_string(), "v".repeat(10_000))).collect(),
         ..HostCapabilities::default()
     };
-    cluster.accept(N1, Command::StartIncarnation { after: FIRST_RUN, address: address(N1), facts });
-    let kept = &cluster.state.nodes[&N1].facts;
+    cluster
+        .accept(N1, Command::StartIncarnation { previous_incarnation: FIRST_RUN, address: address(N1), capabilities });
+    let kept = &cluster.state.nodes[&N1].capabilities;
     assert_eq!(
         (kept.qemu.len(), kept.bridges.len(), kept.extra.len()),
         (HOST_INFO_MAX, BRIDGES_MAX, EXTRA_HOST_INFO_MAX)

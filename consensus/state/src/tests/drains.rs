@@ -21,20 +21,23 @@ fn drain_ends_when_last_vm_leaves() {
     let (mut cluster, op) = draining(DrainSpec::default());
     // A repeated request continues the same operation, with a new reason.
     let request = DrainSpec { reason: "a new disk".to_string(), ..DrainSpec::default() };
-    assert_eq!(cluster.accept(N2, drain(N1, request)), ApplyOutcome::Accepted(op));
+    assert_eq!(cluster.accept(N2, drain(N1, request)), ApplyOutcome::OperationAccepted(op));
 
     let moving = cluster.begin(N3, begin_migration(1, N2));
     cluster.accept(N2, switchover(moving, 1, SECOND_RUN));
     assert_eq!(cluster.result(op), None, "it may still come back");
-    cluster.accept(N2, VmCommand::Arrived { vm: WEB, op: moving, expect: cluster.web_state().0, report: report() });
-    assert_eq!(cluster.result(op), Some(&OperationResult::Emptied));
+    cluster.accept(
+        N2,
+        VmCommand::CompleteMigration { vm: WEB, op: moving, expect: cluster.web_state().0, report: report() },
+    );
+    assert_eq!(cluster.result(op), Some(&OperationResult::Drained));
     assert_eq!(cluster.last_event(), "n1 is empty");
 
     // It stays drained, and the next request is a new operation with nothing to do.
     assert!(cluster.state.nodes[&N1].drain.is_some());
     let next = cluster.begin(N2, drain(N1, DrainSpec::default()));
     assert_ne!(next, op);
-    assert_eq!(cluster.result(next), Some(&OperationResult::Emptied));
+    assert_eq!(cluster.result(next), Some(&OperationResult::Drained));
 }
 
 #[test]
@@ -68,7 +71,7 @@ fn cancelling_a_drain_undrains_the_node() {
 #[test]
 fn drain_times_out_and_lists_remaining_vms() {
     let (mut cluster, op) = draining(DrainSpec { deadline: Some(NOON), ..DrainSpec::default() });
-    let over = |op| drain(N1, DrainSpec { over: Some(op), ..DrainSpec::default() });
+    let over = |op| drain(N1, DrainSpec { timed_out_op: Some(op), ..DrainSpec::default() });
     cluster.refuse(N2, over(op_id(99)));
     cluster.accept(N2, over(op));
     assert_failed(&cluster, op, &["timed out", "web"]);
@@ -83,16 +86,16 @@ fn drain_times_out_and_lists_remaining_vms() {
 #[test]
 fn drain_ignores_exempt_and_stopped_vms() {
     let (mut cluster, op) = draining(DrainSpec::default());
-    cluster.accept(N2, drain(N1, DrainSpec { without: [WEB].into(), ..DrainSpec::default() }));
-    assert_eq!(cluster.result(op), Some(&OperationResult::Emptied));
+    cluster.accept(N2, drain(N1, DrainSpec { exempt_vms: [WEB].into(), ..DrainSpec::default() }));
+    assert_eq!(cluster.result(op), Some(&OperationResult::Drained));
     assert_eq!(cluster.last_event(), "n1 is empty except for web");
 
     let (mut cluster, op) = draining(DrainSpec::default());
     cluster.accept(N2, set_desired(STOP));
     assert_eq!(cluster.result(op), None, "it still runs");
     cluster.accept(N1, release(1, SECOND_RUN, VmStopCause::Operator));
-    assert_eq!(cluster.result(op), Some(&OperationResult::Emptied));
+    assert_eq!(cluster.result(op), Some(&OperationResult::Drained));
 
     let too_many = (1..200).map(VmId).collect();
-    cluster.refuse(N2, drain(N1, DrainSpec { without: too_many, ..DrainSpec::default() }));
+    cluster.refuse(N2, drain(N1, DrainSpec { exempt_vms: too_many, ..DrainSpec::default() }));
 }

@@ -10,8 +10,8 @@ use crate::{
     feature_level::FAILOVERS_SINCE,
 };
 
-fn survived(parts: OutageBreakdown) -> Command {
-    VmCommand::Survived { vm: WEB, parts }.into()
+fn survived(breakdown: OutageBreakdown) -> Command {
+    VmCommand::EndOutage { vm: WEB, breakdown }.into()
 }
 
 /// n1 stopped responding, and n2 will start web, at generation 2.
@@ -31,7 +31,7 @@ fn takeover_is_recorded_when_new_owner_reports() {
     }
 
     cluster.accept(N2, survived(outage_parts()));
-    let last = CompletedFailover { vm: "web".into(), from: N1, to: N2, at: cluster.now, parts: outage_parts() };
+    let last = CompletedFailover { vm: "web".into(), from: N1, to: N2, at: cluster.now, breakdown: outage_parts() };
     assert_eq!((&cluster.state.failovers.lockstep, &cluster.state.failovers.restart), (&Some(last), &None));
     assert_eq!(
         cluster.last_event(),
@@ -55,7 +55,7 @@ fn restart_is_recorded_when_new_owner_reports() {
 #[test]
 fn graceful_handover_is_not_a_failover() {
     let (mut cluster, _) = taken_over();
-    cluster.accept(N2, survived(OutageBreakdown { noticed_ms: None, ..outage_parts() }));
+    cluster.accept(N2, survived(OutageBreakdown { detection_ms: None, ..outage_parts() }));
     assert!(cluster.state.failovers.is_empty());
     assert!(
         cluster.last_event().starts_with("VM web was unavailable for 858 ms: handed over, "),
@@ -104,6 +104,6 @@ fn older_level_records_no_failovers() {
     let mut cluster = restart_requested();
     cluster.state.level = FAILOVERS_SINCE - 1;
     cluster.accept(N1, leased(1, SECOND_RUN));
-    assert!(matches!(cluster.accept(N3, restart(1, N2)), ApplyOutcome::Owned(_)));
+    assert!(matches!(cluster.accept(N3, restart(1, N2)), ApplyOutcome::NewGeneration(_)));
     assert!(cluster.state.failovers.is_empty());
 }

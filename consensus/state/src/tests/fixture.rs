@@ -145,7 +145,7 @@ impl ClusterStateFixture {
     /// Generation, version and set of `data`.
     pub(super) fn set(&self) -> (u64, u64, Vec<ReplicaId>) {
         let data = self.data();
-        (data.generation.0, data.version, data.set.iter().copied().collect())
+        (data.generation.0, data.set_version, data.in_sync.iter().copied().collect())
     }
 
     pub(super) fn writer(&self) -> Option<Owner> {
@@ -153,14 +153,14 @@ impl ClusterStateFixture {
     }
 
     /// A new proposal, so a new id.
-    pub(super) fn proposal(&mut self, by: NodeId, command: impl Into<Command>) -> Proposal {
+    pub(super) fn proposal(&mut self, proposer: NodeId, command: impl Into<Command>) -> Proposal {
         self.proposals += 1;
         Proposal {
             user: None,
             scope: None,
-            trigger: None,
+            automatic_reason: None,
             id: op_id(self.proposals),
-            by,
+            proposer,
             at: self.now,
             command: command.into(),
         }
@@ -211,14 +211,14 @@ impl ClusterStateFixture {
     /// Applies a command that starts an operation.
     #[track_caller]
     pub(super) fn begin(&mut self, by: NodeId, command: impl Into<Command>) -> OpId {
-        let ApplyOutcome::Accepted(op) = self.accept(by, command) else { panic!("it started no operation") };
+        let ApplyOutcome::OperationAccepted(op) = self.accept(by, command) else { panic!("it started no operation") };
         op
     }
 
     /// Creates a VM that runs on `home` at generation 1.
     pub(super) fn run_vm(&mut self, spec: VmSpec, home: NodeId) -> VmId {
         let create = Command::CreateVm { spec, home, desired: DesiredVmState::Running };
-        let ApplyOutcome::Created(vm) = self.accept(N1, create) else { panic!("it created no VM") };
+        let ApplyOutcome::VmCreated(vm) = self.accept(N1, create) else { panic!("it created no VM") };
         let incarnation = self.state.nodes[&home].incarnation;
         self.accept(home, VmCommand::Claim { vm, expect: Generation(0), incarnation });
         vm
@@ -311,7 +311,7 @@ pub(super) fn assert_failed(cluster: &ClusterStateFixture, op: OpId, words: &[&s
 
 #[track_caller]
 pub(super) fn assert_volume(refusal: &Refusal, expected: &str) {
-    assert!(matches!(refusal, Refusal::Volume { why, .. } if why.contains(expected)), "{refusal}");
+    assert!(matches!(refusal, Refusal::WrongVolumeState { why, .. } if why.contains(expected)), "{refusal}");
 }
 
 #[track_caller]
@@ -383,7 +383,7 @@ pub(super) fn spec(name: &str) -> VmSpec {
 }
 
 pub(super) fn bootstrap() -> Command {
-    Command::Found { cluster: ClusterId([0xc0; 16]), name: name(N1), address: address(N1), key: bytes(N1) }
+    Command::Bootstrap { cluster: ClusterId([0xc0; 16]), name: name(N1), address: address(N1), key: bytes(N1) }
 }
 
 pub(super) fn token(node: NodeId, expires: UnixMs) -> Command {
@@ -403,8 +403,8 @@ pub(super) fn start_incarnation(node: NodeId, after: Incarnation) -> Command {
     start_with(node, after, facts)
 }
 
-pub(super) fn start_with(node: NodeId, after: Incarnation, facts: HostCapabilities) -> Command {
-    Command::StartIncarnation { after, address: address(node), facts }
+pub(super) fn start_with(node: NodeId, previous_incarnation: Incarnation, capabilities: HostCapabilities) -> Command {
+    Command::StartIncarnation { previous_incarnation, address: address(node), capabilities }
 }
 
 pub(super) fn start_upgraded(node: NodeId, after: Incarnation) -> Command {
@@ -440,18 +440,25 @@ pub(super) fn begin_migration(expect: u64, to: NodeId) -> Command {
 }
 
 pub(super) fn migrate_vm(vm: VmId, expect: u64, to: NodeId, options: MigrationOptions) -> Command {
-    VmCommand::BeginMove { vm, expect: Generation(expect), to, options, along: vec![] }.into()
+    VmCommand::BeginMigration { vm, expect: Generation(expect), to, options, migrating_volumes: vec![] }.into()
 }
 
 /// Migrates `web` to n3, and `data` with it: from the replica `from` to `n3:fast`.
 pub(super) fn migrate_with_data(expect: u64, from: ReplicaId, version: u64) -> Command {
-    let along = vec![VolumeMigratingWithVm { volume: DATA, from, pool: P3, version }];
-    VmCommand::BeginMove { vm: WEB, expect: Generation(expect), to: N3, options: migration_options(300), along }.into()
+    let migrating_volumes = vec![VolumeMigratingWithVm { volume: DATA, from, pool: P3, version }];
+    VmCommand::BeginMigration {
+        vm: WEB,
+        expect: Generation(expect),
+        to: N3,
+        options: migration_options(300),
+        migrating_volumes,
+    }
+    .into()
 }
 
 /// Options with only a blackout limit, in milliseconds.
 pub(super) fn migration_options(blackout_ms_max: u32) -> MigrationOptions {
-    MigrationOptions { blackout_ms_max, bandwidth: None, throttle: false, warm: false }
+    MigrationOptions { blackout_ms_max, bandwidth: None, may_throttle: false, pause_throughout: false }
 }
 
 pub(super) fn switchover(op: OpId, expect: u64, incarnation: Incarnation) -> Command {
@@ -459,11 +466,11 @@ pub(super) fn switchover(op: OpId, expect: u64, incarnation: Incarnation) -> Com
 }
 
 pub(super) fn arrived(op: OpId, expect: u64) -> Command {
-    VmCommand::Arrived { vm: WEB, op, expect: Generation(expect), report: report() }.into()
+    VmCommand::CompleteMigration { vm: WEB, op, expect: Generation(expect), report: report() }.into()
 }
 
 pub(super) fn report() -> MigrationReport {
-    let parts = MigrationPauseBreakdown {
+    let pause_breakdown = MigrationPauseBreakdown {
         stop_us: 1_200,
         pages_us: 4_000,
         save_us: 9_000,
@@ -478,32 +485,32 @@ pub(super) fn report() -> MigrationReport {
         zero_pages: 90_000,
         pause_ms: 35,
         total_ms: 2_100,
-        parts,
+        pause_breakdown,
         throttle_percent: 20,
-        silence_ms: None,
+        network_downtime_ms: None,
     }
 }
 
 pub(super) fn outage_parts() -> OutageBreakdown {
-    OutageBreakdown { noticed_ms: Some(400), decided_ms: 679, started_ms: 5, heard_ms: Some(174) }
+    OutageBreakdown { detection_ms: Some(400), decision_ms: 679, startup_ms: 5, first_frame_ms: Some(174) }
 }
 
 pub(super) fn give_back(op: OpId, expect: u64) -> Command {
     let reason = "QEMU refused the device state".to_string();
-    VmCommand::GiveBack { vm: WEB, op, expect: Generation(expect), reason }.into()
+    VmCommand::HandBack { vm: WEB, op, expect: Generation(expect), reason }.into()
 }
 
 pub(super) fn abort_migration(op: OpId, expect: u64) -> Command {
-    VmCommand::AbortMove { vm: WEB, op, expect: Generation(expect), reason: "the link broke".to_string() }.into()
+    VmCommand::AbortMigration { vm: WEB, op, expect: Generation(expect), reason: "the link broke".to_string() }.into()
 }
 
 pub(super) fn release_lost(expect: u64) -> Command {
-    VmCommand::ReleaseLost { vm: WEB, expect: Generation(expect), operator: "carol".to_string() }.into()
+    VmCommand::ReleaseFromLostHost { vm: WEB, expect: Generation(expect), operator: "carol".to_string() }.into()
 }
 
 /// Removes `node`, expected in its first incarnation, and rehomes its stopped VMs to n1.
 pub(super) fn remove(node: NodeId) -> Command {
-    Command::RemoveNode { node, after: FIRST_RUN, heir: N1, lost: false }
+    Command::RemoveNode { node, expected_incarnation: FIRST_RUN, new_home: N1, lost: false }
 }
 
 pub(super) fn add_pool(name: &str) -> Command {
@@ -545,12 +552,20 @@ pub(super) fn hold(expect: u64, incarnation: u64, purpose: VolumeHoldPurpose) ->
 }
 
 pub(super) fn drop_hold(expect: u64) -> Command {
-    VolumeCommand::DropVolume { volume: DATA, expect: Generation(expect), done: true }.into()
+    VolumeCommand::ReleaseHold { volume: DATA, expect: Generation(expect), done: true }.into()
 }
 
 /// Migrates the replica in `n1:fast` to `pool`, retaining the old one for ten minutes.
 pub(super) fn migrate_data(pool: PoolId, version: u64) -> Command {
-    VolumeCommand::BeginVolumeMove { volume: DATA, from: R1, pool, keep_ms: 600_000, version, bandwidth: None }.into()
+    VolumeCommand::BeginStorageMigration {
+        volume: DATA,
+        from: R1,
+        pool,
+        retention_ms: 600_000,
+        version,
+        bandwidth: None,
+    }
+    .into()
 }
 
 /// Rebuilds the replica `from` of `data` in `n3:fast`.
@@ -570,16 +585,16 @@ pub(super) fn copy_report() -> ReplicaCopyReport {
 
 pub(super) fn equal(op: OpId, generation: u64, version: u64) -> Command {
     let comparison = ReplicaDigestComparison::Equal(copy_report());
-    VolumeCommand::Compared { volume: DATA, op, generation: Generation(generation), version, comparison }.into()
+    VolumeCommand::RecordComparison { volume: DATA, op, generation: Generation(generation), version, comparison }.into()
 }
 
 pub(super) fn different(op: OpId, generation: u64, version: u64) -> Command {
     let comparison = ReplicaDigestComparison::Different("4 KiB at 12345".to_string());
-    VolumeCommand::Compared { volume: DATA, op, generation: Generation(generation), version, comparison }.into()
+    VolumeCommand::RecordComparison { volume: DATA, op, generation: Generation(generation), version, comparison }.into()
 }
 
 pub(super) fn end_migration(op: OpId, version: u64) -> Command {
-    VolumeCommand::EndVolumeMove { volume: DATA, op, version }.into()
+    VolumeCommand::EndStorageMigration { volume: DATA, op, version }.into()
 }
 
 pub(super) fn take_back(expect: u64) -> Command {
@@ -587,11 +602,11 @@ pub(super) fn take_back(expect: u64) -> Command {
 }
 
 pub(super) fn protect(protection: Protection) -> Command {
-    VmCommand::Protect { vm: WEB, protection, policy: LockstepPolicy::default() }.into()
+    VmCommand::SetProtection { vm: WEB, protection, policy: LockstepPolicy::default() }.into()
 }
 
 pub(super) fn leased(expect: u64, incarnation: Incarnation) -> Command {
-    VmCommand::Leased { vm: WEB, expect: Generation(expect), incarnation }.into()
+    VmCommand::CommitToLease { vm: WEB, expect: Generation(expect), incarnation }.into()
 }
 
 pub(super) fn begin_pair(expect: u64, to: NodeId) -> Command {
@@ -599,7 +614,7 @@ pub(super) fn begin_pair(expect: u64, to: NodeId) -> Command {
 }
 
 pub(super) fn paired(op: OpId, expect: u64) -> Command {
-    VmCommand::Paired { vm: WEB, op, expect: Generation(expect) }.into()
+    VmCommand::ActivatePair { vm: WEB, op, expect: Generation(expect) }.into()
 }
 
 pub(super) fn take_over(op: OpId, expect: u64, incarnation: Incarnation) -> Command {
@@ -634,10 +649,10 @@ pub(super) fn end_fault(fault: OpId) -> ChaosCommand {
 /// Upgrades all nodes to the current level.
 pub(super) fn upgraded(mut cluster: ClusterStateFixture) -> ClusterStateFixture {
     for (id, node) in cluster.state.nodes.clone().iter() {
-        cluster
-            .state
-            .nodes
-            .insert(*id, crate::node::Node { facts: node.facts.clone().with_level(LEVEL), ..node.clone() });
+        cluster.state.nodes.insert(
+            *id,
+            crate::node::Node { capabilities: node.capabilities.clone().with_level(LEVEL), ..node.clone() },
+        );
     }
     cluster.state.level = LEVEL;
     cluster

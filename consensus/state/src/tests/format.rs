@@ -16,7 +16,7 @@ use crate::{
     annotations::{AnnotationChange, Annotations},
     backup::{
         BackupInventory, BackupJob, BackupJobId, BackupJobSettings, BackupRepository, BackupTask, BackupTaskId,
-        BackupTaskResult, BackupWork, ProofSettings, RecordedBackup, RepositoryId, VmSelection,
+        BackupTaskResult, BackupWork, RecordedBackup, RepositoryId, RestoreTestSettings, VmSelection,
     },
     chaos::{ChaosState, FAULTS_MAX, FaultInjectionPermission, InjectedFault},
     event::ClusterEvent,
@@ -41,7 +41,7 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
     let op = op_id(0xabcd);
     let expect = Generation(4);
     let incarnation = FIRST_RUN;
-    let rollback = VolumeRollback { volume, expect, version: 7, to: VolumeId(2), sources: [R3].into() };
+    let rollback = VolumeRollback { volume, expect, version: 7, snapshot: VolumeId(2), sources: [R3].into() };
     let drain = Some(DrainSpec { reason: "a new disk".into(), deadline: Some(NOON), ..DrainSpec::default() });
     let commands = vec![
         bootstrap(),
@@ -60,7 +60,7 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         abort_migration(op, 7),
         take_back(8),
         Command::Cancel { op },
-        Command::HeardAgain { op, silence_ms: 131 },
+        Command::RecordDowntime { op, network_downtime_ms: 131 },
         release_lost(8),
         remove(N2),
         add_pool("fast"),
@@ -89,45 +89,51 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         end_pair(op, 10),
         protect(Protection::Restart),
         leased(9, Incarnation(3)),
-        VmCommand::Restart { vm, expect: Generation(9), to: N2, term: 4, silence: MeasuredHaRestartDelays::default() }
-            .into(),
-        VmCommand::Place { vm, placement: placement() }.into(),
-        Command::SetHealing { healing: HaRestartOverrides { paused_until: NOON, despite_storm_until: 0 } },
+        VmCommand::RestartElsewhere {
+            vm,
+            expect: Generation(9),
+            to: N2,
+            term: 4,
+            delays: MeasuredHaRestartDelays::default(),
+        }
+        .into(),
+        VmCommand::SetAffinity { vm, placement: placement() }.into(),
+        Command::SetHaOverrides { overrides: HaRestartOverrides { paused_until: NOON, despite_storm_until: 0 } },
         Command::LabelNode { node: N2, labels: ["rack1".to_string()].into() },
         Command::DrainNode { node: N2, drain },
-        VmCommand::Continue { vm, expect: Generation(9), incarnation: Incarnation(3) }.into(),
+        VmCommand::ResumeKeptGuest { vm, expect: Generation(9), incarnation: Incarnation(3) }.into(),
         VmCommand::ChangeVm { vm, change: change() }.into(),
         VmCommand::Reboot { vm, force: true }.into(),
         VolumeCommand::RenameVolume { volume, name: "logs".into() }.into(),
-        VolumeCommand::AcceptReplica { volume, replica: R2, expect, version: 7, operator: "ada".into() }.into(),
+        VolumeCommand::ForceStaleReplica { volume, replica: R2, expect, version: 7, operator: "ada".into() }.into(),
         VolumeCommand::Snapshot { volume, expect, label: "monday".into(), sources: [R1, R2].into(), moment: NOON }
             .into(),
-        VolumeCommand::KeepSnapshot { volume: VolumeId(2), made: [R3].into() }.into(),
+        VolumeCommand::FinishSnapshot { volume: VolumeId(2), created_replicas: [R3].into() }.into(),
         VolumeCommand::CloneVolume { volume: VolumeId(2), name: "copy".into(), sources: [R3].into() }.into(),
         Command::RollBack { volumes: vec![rollback] },
         Command::AdoptPool { pool: P2, path: "/srv/fast".into() },
         VmCommand::Plug { vm, expect, incarnation, device: HotpluggableDevice::Nic(spec("ftp").nics.remove(0)) }.into(),
         VmCommand::Unplug { vm, expect, incarnation, device: HotpluggableDevice::Disk(DATA) }.into(),
-        VmCommand::Hung { vm, expect, incarnation }.into(),
-        VmCommand::Survived { vm, parts: outage_parts() }.into(),
+        VmCommand::ReportHang { vm, expect, incarnation }.into(),
+        VmCommand::EndOutage { vm, breakdown: outage_parts() }.into(),
         allow_faults(&[N1, N2], &[FaultKind::Kill, FaultKind::IoSlow], 6),
         begin_fault(op, FaultKind::Cut),
         end_fault(op).into(),
         ChaosCommand::AbortFaults { operator: "ada".into() }.into(),
-        VmCommand::Regroup { vm, op, expect }.into(),
-        VmCommand::CallOff { vm, op, expect, reason: "no answer".into() }.into(),
+        VmCommand::PromoteSuccessor { vm, op, expect }.into(),
+        VmCommand::AbortSuccession { vm, op, expect, reason: "no answer".into() }.into(),
         VmCommand::DismissSecondary { vm, expect }.into(),
         VmCommand::Plug { vm, expect, incarnation, device: HotpluggableDevice::Iso(DATA, 1) }.into(),
         AccessCommand::AddUser { name: "backup".into(), role: AccessRole::Viewer, key: [7; 32], scope: None }.into(),
         AccessCommand::SetRole { name: "backup".into(), role: AccessRole::Operator, scope: None }.into(),
         AccessCommand::SetKey { name: "backup".into(), key: [8; 32] }.into(),
         AccessCommand::RemoveUser { name: "backup".into() }.into(),
-        AccessCommand::OfferAuthority { certificate: vec![48, 130] }.into(),
+        AccessCommand::OfferCaCertificate { certificate: vec![48, 130] }.into(),
         VolumeCommand::SetSerial { volume, serial: "volume-7".into() }.into(),
         Command::RewindVolumes { replicas: vec![(DATA, Generation(4), R2)] },
-        Command::Observed { what: NodeOrQuorumChange::Down(N2) },
-        Command::Observed { what: NodeOrQuorumChange::Up(N2) },
-        Command::Observed { what: NodeOrQuorumChange::QuorumRestored { lost_ms: 9_000, applied: 7 } },
+        Command::RecordAvailability { what: NodeOrQuorumChange::Down(N2) },
+        Command::RecordAvailability { what: NodeOrQuorumChange::Up(N2) },
+        Command::RecordAvailability { what: NodeOrQuorumChange::QuorumRestored { lost_ms: 9_000, applied: 7 } },
         change_web(VmSpecChange {
             placement: Some(placement().into()),
             protection: Some(Protection::Restart),
@@ -172,7 +178,7 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         BackupCommand::AddRepository { name: "vault".into(), settings: repository_settings("/mnt") }.into(),
         BackupCommand::ChangeRepository {
             repository: VAULT,
-            expect: repository_settings("/mnt").into(),
+            expected_settings: repository_settings("/mnt").into(),
             settings: repository_settings("/srv"),
         }
         .into(),
@@ -184,7 +190,7 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         BackupCommand::QueueBackupTask {
             repository: VAULT,
             vm: Some(WEB),
-            work: BackupWork::Backup { full: true, proof: None },
+            work: BackupWork::Backup { full: true, restore_test: None },
         }
         .into(),
         BackupCommand::RetryBackupTask { task: BackupTaskId(3) }.into(),
@@ -240,11 +246,11 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         AccessCommand::RemoveGroupRole { group: "staff".into() }.into(),
         adopt(0, 5).into(),
         BackupCommand::ForgetBackups { repository: VAULT, backups: vec![5] }.into(),
-        BackupCommand::RewindBackupJob { job: NIGHTLY, expect: NOON }.into(),
+        BackupCommand::RewindBackupJob { job: NIGHTLY, expected_due_at: NOON }.into(),
         Command::AnnounceExit { incarnation },
-        Command::EndQuorum { incarnation },
+        Command::AnnounceQuorumEnd { incarnation },
         Command::ShutDownCluster {},
-        Command::ResumeVms { after: op, priority: Some(VmPlacementPriority::High) },
+        Command::ResumeVms { expected_phase_id: op, priority: Some(VmPlacementPriority::High) },
         VmCommand::Release { vm, expect, incarnation, cause: VmStopCause::Shutdown }.into(),
         Command::ReportUplinks { lost: ["br0".into()].into(), present: ["br0".into(), "br1".into()].into() },
         BackupCommand::RecordRepositoryDamage {
@@ -267,9 +273,9 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
     let number = |(at, command): (usize, Command)| Proposal {
         user: None,
         scope: None,
-        trigger: None,
+        automatic_reason: None,
         id: op_id(at as u64),
-        by: N1,
+        proposer: N1,
         at: NOON,
         command,
     };
@@ -365,9 +371,12 @@ fn sample_state() -> ClusterState {
     cluster.accept(N1, VmCommand::Release { vm, expect: Generation(1), incarnation: FIRST_RUN, cause });
 
     cluster.admit(NodeId(5));
-    cluster.accept(N1, Command::RemoveNode { node: NodeId(4), after: Incarnation(0), heir: N1, lost: false });
+    cluster.accept(
+        N1,
+        Command::RemoveNode { node: NodeId(4), expected_incarnation: Incarnation(0), new_home: N1, lost: false },
+    );
     let vm = cluster.run_vm(spec("lost"), N1);
-    cluster.accept(N2, VmCommand::ReleaseLost { vm, expect: Generation(1), operator: "carol".to_string() });
+    cluster.accept(N2, VmCommand::ReleaseFromLostHost { vm, expect: Generation(1), operator: "carol".to_string() });
 
     add_volumes(&mut cluster);
     cluster.refuse(N1, bootstrap());
@@ -392,7 +401,7 @@ fn add_volumes(cluster: &mut ClusterStateFixture) {
     let purpose = VolumeHoldPurpose::Import;
     let hold = VolumeCommand::HoldVolume { volume: held, expect: Generation(0), incarnation: FIRST_RUN, purpose };
     cluster.accept(N2, hold);
-    let replica = *cluster.state.volumes[&held].set.last().expect("two");
+    let replica = *cluster.state.volumes[&held].in_sync.last().expect("two");
     let generation = Generation(1);
     let why = "no answer".to_string();
     cluster.accept(N2, VolumeCommand::LeaveSet { volume: held, replica, generation, version: 1, why });
@@ -408,23 +417,24 @@ fn add_volumes(cluster: &mut ClusterStateFixture) {
     let spec = VmSpec { initrd: String::new(), append: String::new(), ..spec };
     cluster.run_vm(spec, N1);
     for stage in 0..3 {
-        let from = cluster.state.volumes[&used].authority;
+        let from = cluster.state.volumes[&used].authoritative_replica;
         let pool = [P2, P3, P1][stage];
-        let mut version = cluster.state.volumes[&used].version;
+        let mut version = cluster.state.volumes[&used].set_version;
         let generation = Generation(2);
         let bandwidth = Some(1_000_000);
-        let begin = VolumeCommand::BeginVolumeMove { volume: used, from, pool, keep_ms: 1_000, version, bandwidth };
+        let begin =
+            VolumeCommand::BeginStorageMigration { volume: used, from, pool, retention_ms: 1_000, version, bandwidth };
         let op = cluster.begin(N1, begin);
-        let replica = cluster.state.last_replica;
+        let replica = cluster.state.last_replica_id;
         cluster.accept(cluster.state.pools[&pool].node, VolumeCommand::ReplicaMade { volume: used, replica });
         version += 1;
         cluster.accept(N1, VolumeCommand::JoinSet { volume: used, replica, generation, version });
         version += 1;
         let mismatch = ReplicaDigestComparison::Different("4 KiB at 12345".to_string());
         let comparison = if stage == 1 { mismatch } else { ReplicaDigestComparison::Equal(copy_report()) };
-        cluster.accept(N1, VolumeCommand::Compared { volume: used, op, generation, version, comparison });
+        cluster.accept(N1, VolumeCommand::RecordComparison { volume: used, op, generation, version, comparison });
         if stage == 0 {
-            cluster.accept(N1, VolumeCommand::EndVolumeMove { volume: used, op, version });
+            cluster.accept(N1, VolumeCommand::EndStorageMigration { volume: used, op, version });
         }
     }
     for (volume, version) in [(held, 1), (used, 1)] {
@@ -473,7 +483,7 @@ fn golden_snapshot_still_decodes() {
     };
     then.check().expect("sound");
     assert_eq!((&then.cluster, &then.nodes, &then.tokens), (&now.cluster, &now.nodes, &now.tokens));
-    assert_eq!(then.removed, now.removed);
+    assert_eq!(then.removed_nodes, now.removed_nodes);
     assert_eq!((&then.vms, &then.operations), (&now.vms, &now.operations));
     assert_eq!((&then.pools, &then.volumes), (&now.pools, &now.volumes));
     assert!(then.outcomes.keys().eq(now.outcomes.keys()));
@@ -486,7 +496,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
     let mut state = sample_state();
     let fact = || "f".repeat(HOST_INFO_MAX);
     let text = || "t".repeat(TEXT_MAX);
-    let facts = HostCapabilities {
+    let capabilities = HostCapabilities {
         version: fact(),
         kernel: fact(),
         qemu: fact(),
@@ -494,16 +504,16 @@ fn largest_possible_state_fits_in_a_snapshot() {
         memory_mib: 1,
         processors: 1,
         bridges: vec!["b".repeat(BRIDGE_MAX); BRIDGES_MAX],
-        tracking_refused: fact(),
+        dirty_tracking_error: fact(),
         extra: (0..EXTRA_HOST_INFO_MAX).map(|at| (format!("{at:0HOST_INFO_MAX$}"), fact())).collect(),
     };
     let words = |many: usize| (0..many).map(|at| format!("{at:0NAME_MAX$}")).collect();
     let request = DrainSpec {
         reason: text(),
         deadline: Some(u64::MAX),
-        without: (0..DRAIN_EXEMPT_MAX as u64).map(|vm| VmId(u64::MAX - vm)).collect(),
-        over: None,
-        replicas: true,
+        exempt_vms: (0..DRAIN_EXEMPT_MAX as u64).map(|vm| VmId(u64::MAX - vm)).collect(),
+        timed_out_op: None,
+        evacuates_replicas: true,
     };
     let drain = Some(NodeDrain { op: op_id(1), since: u64::MAX, spec: request });
     let name = "n".repeat(NAME_MAX);
@@ -511,7 +521,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
     let bridges = || (0..BRIDGES_MAX).map(|at| format!("{at:0BRIDGE_MAX$}")).collect();
     let node = Node {
         name,
-        facts,
+        capabilities,
         labels: words(AFFINITY_ENTRIES_MAX),
         drain,
         rack,
@@ -544,7 +554,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
         name: "v".repeat(NAME_MAX),
         kernel: "/".repeat(PATH_MAX),
         initrd: "/".repeat(PATH_MAX),
-        append: "a".repeat(APPEND_MAX),
+        append: "a".repeat(KERNEL_CMDLINE_MAX),
         nics: vec![nic; NICS_MAX],
         machine: "m".repeat(MACHINE_MAX),
         cpu: "c".repeat(CPU_MAX),
@@ -571,7 +581,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
     };
     let phase = stopped(VmStopCause::QemuEnded(text()));
     let secondary = Owner { node: NodeId(u64::MAX), incarnation: Incarnation(u64::MAX) };
-    let pair = Some(LockstepPair { op: op_id(1), secondary, protects: true, since: u64::MAX });
+    let pair = Some(LockstepPair { op: op_id(1), secondary, is_protecting: true, since: u64::MAX });
     let vms = |first: u64| (first..first + AFFINITY_ENTRIES_MAX as u64).map(VmId).collect();
     let placement = AffinityRules {
         nodes: (0..AFFINITY_ENTRIES_MAX as u64).map(|at| NodeId(u64::MAX - at)).collect(),
@@ -579,22 +589,33 @@ fn largest_possible_state_fits_in_a_snapshot() {
         apart_from: vms(u64::MAX - 100),
         together_with: vms(u64::MAX - 50),
     };
-    let next = Some(Box::new(spec.clone()));
-    let reboot = Some(PendingReboot { force: true });
-    let taken = Some(TakeoverAwaitingLease { op: op_id(1), from: secondary, in_vain: true });
-    let successor = Some(PairReplacementNode { op: op_id(1), of: PairRole::Secondary, from: secondary, to: secondary });
-    let mut vm =
-        Vm { spec, phase: phase.clone(), pair, placement, next, reboot, taken, successor, ..state.vms[&WEB].clone() };
+    let next_spec = Some(Box::new(spec.clone()));
+    let pending_reboot = Some(PendingReboot { force: true });
+    let takeover = Some(TakeoverAwaitingLease { op: op_id(1), previous_owner: secondary, guest_never_ran: true });
+    let successor =
+        Some(PairReplacementNode { op: op_id(1), role: PairRole::Secondary, from: secondary, to: secondary });
+    let mut vm = Vm {
+        spec,
+        phase: phase.clone(),
+        pair,
+        placement,
+        next_spec,
+        pending_reboot,
+        takeover,
+        successor,
+        ..state.vms[&WEB].clone()
+    };
     [(true, 0), (false, u64::MAX), (true, u64::MAX)]
         .into_iter()
-        .for_each(|(at_risk, at)| vm.exposure.update(at_risk, at));
+        .for_each(|(at_risk, at)| vm.unprotected_time.update(at_risk, at));
     state.vms = (0..VMS_MAX as u64).map(|id| (VmId(id), vm.clone())).collect();
-    let silence = MeasuredHaRestartDelays { noticed_ms: u32::MAX, decided_ms: u32::MAX };
-    let outage = PendingFailover { kind: FailoverKind::Lockstep, from: NodeId(u64::MAX), to: secondary, silence };
+    let restart_delays = MeasuredHaRestartDelays { detection_ms: u32::MAX, decision_ms: u32::MAX };
+    let outage =
+        PendingFailover { kind: FailoverKind::Lockstep, from: NodeId(u64::MAX), to: secondary, restart_delays };
     let vm = "v".repeat(NAME_MAX);
     let from = NodeId(u64::MAX);
     let to = NodeId(u64::MAX);
-    let last = Some(CompletedFailover { vm, from, to, at: u64::MAX, parts: outage_parts() });
+    let last = Some(CompletedFailover { vm, from, to, at: u64::MAX, breakdown: outage_parts() });
     let outages = (0..VMS_MAX as u64).map(|id| (VmId(u64::MAX - id), outage)).collect();
     state.failovers = FailoverHistory { lockstep: last.clone(), restart: last, outages };
     let refusal = Refusal::WrongPhase { vm: "v".repeat(NAME_MAX), why: text(), current: Generation(1), phase };
@@ -604,17 +625,17 @@ fn largest_possible_state_fits_in_a_snapshot() {
     state.outcome_order = ids.collect();
     let mut operation = state.operations.values().next().expect("there are some").clone();
     let place = || "p".repeat(2 * NAME_MAX + 1);
-    operation.kind = OperationKind::MoveVolume {
+    operation.kind = OperationKind::MigrateVolume {
         volume: VolumeId(u64::MAX),
         volume_name: "v".repeat(NAME_MAX),
         from: ReplicaId(u64::MAX),
         to: ReplicaId(u64::MAX),
-        from_place: place(),
-        to_place: place(),
-        keep_ms: KEEP_MS_MAX,
+        from_location: place(),
+        to_location: place(),
+        retention_ms: OLD_REPLICA_RETENTION_MS_MAX,
         bandwidth: Some(u64::MAX),
     };
-    operation.trigger = Some("t".repeat(TRIGGER_MAX));
+    operation.automatic_reason = Some("t".repeat(AUTOMATIC_REASON_MAX));
     operation.ended = Some((NOON, OperationResult::Failed { reason: text() }));
     state.operations =
         (0..OPERATIONS_WITH_RESERVES_MAX as u64).map(|number| (op_id(number), operation.clone())).collect();
@@ -629,16 +650,16 @@ fn largest_possible_state_fits_in_a_snapshot() {
     let group = GroupRole { group: "g".repeat(OIDC_TEXT_MAX), role: AccessRole::Operator, scope: scope.clone() };
     let user = User {
         role: group.role,
-        key: [0xff; 32],
-        since: u64::MAX,
+        key_hash: [0xff; 32],
+        key_issued_at: u64::MAX,
         scope,
-        subject: Some(group.group.clone()),
-        grants: (0..GROUPS_MAX).collect(),
+        provider_subject: Some(group.group.clone()),
+        granting_groups: (0..GROUPS_MAX).collect(),
     };
-    let session = crate::access::Session { key: [0xff; 32], expires: u64::MAX };
+    let session = crate::access::Session { key_hash: [0xff; 32], expires_at: u64::MAX };
     state.access = AccessControl {
         users: (0..USERS_MAX).map(|number| (format!("{number:u<OIDC_TEXT_MAX$}"), user.clone())).collect(),
-        authority: vec![0xff; CERTIFICATE_MAX],
+        ca_certificate: vec![0xff; CERTIFICATE_MAX],
         quotas: words(QUOTAS_MAX).into_iter().map(|tag| (tag, largest_quota())).collect(),
         sessions: (0..SESSIONS_MAX as u64).map(|number| (bytes(NodeId(number)), session)).collect(),
         single_sign_on: Some(
@@ -653,9 +674,9 @@ fn largest_possible_state_fits_in_a_snapshot() {
         annotations: annotated,
         created: u64::MAX,
     });
-    state.images.named = (0..IMAGES_MAX).map(|number| (format!("{number:0NAME_MAX$}"), image.clone())).collect();
+    state.images.by_name = (0..IMAGES_MAX).map(|number| (format!("{number:0NAME_MAX$}"), image.clone())).collect();
     let cached = crate::image::CachedImageVolume {
-        of: VolumeId(u64::MAX),
+        image_volume: VolumeId(u64::MAX),
         pool: PoolId(u64::MAX),
         filled_as: VolumeId(u64::MAX),
     };
@@ -667,7 +688,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
     let channel = crate::notifications::NotifyChannel {
         target,
         secret: Some(crate::backup::SecretsId(u64::MAX)),
-        delivered: u64::MAX,
+        last_delivered_event: u64::MAX,
         failure: Some(key(0)),
     };
     state.notifications.channels = (0..CHANNELS_MAX).map(|at| (format!("{at:0NAME_MAX$}"), channel.clone())).collect();
@@ -677,9 +698,15 @@ fn largest_possible_state_fits_in_a_snapshot() {
         ClusterEvent { user, notice, number: 1, at: NOON, node: Some(N1), vm: Some(WEB), op, text: text(), volume };
     state.events = core::iter::repeat_n(event, EVENTS_MAX).collect();
     let node_name = "n".repeat(NAME_MAX);
-    let token = JoinTokenRecord { node_name, expires: NOON, used: Some(([1; 32], N1)), by: Some(N1), witness: true };
-    let removed = RemovedNode { name: "n".repeat(NAME_MAX), key: [9; 32], at: NOON, index: 1 };
-    state.removed = (0..REMOVED_MAX as u64).map(|id| (NodeId(id), removed.clone())).collect();
+    let token = JoinTokenRecord {
+        node_name,
+        expires_at: NOON,
+        used_by: Some(([1; 32], N1)),
+        created_by: Some(N1),
+        witness: true,
+    };
+    let removed = RemovedNode { name: "n".repeat(NAME_MAX), key_hash: [9; 32], at: NOON, index: 1 };
+    state.removed_nodes = (0..REMOVED_NODES_MAX as u64).map(|id| (NodeId(id), removed.clone())).collect();
     state.tokens = (0..TOKENS_MAX as u64).map(|number| (bytes(NodeId(number)), token.clone())).collect();
 
     let name = "p".repeat(NAME_MAX);
@@ -689,9 +716,9 @@ fn largest_possible_state_fits_in_a_snapshot() {
     let replica = Replica {
         pool: PoolId(u64::MAX),
         is_created: true,
-        failed: Some("f".repeat(FAILURE_REASON_MAX)),
-        copies: Some(ReplicaId(u64::MAX)),
-        filling: true,
+        failure: Some("f".repeat(FAILURE_REASON_MAX)),
+        cloned_from: Some(ReplicaId(u64::MAX)),
+        is_filling: true,
         degraded_since: Some(u64::MAX),
     };
     let replicas = (0..REPLICAS_MAX as u64).map(|id| (ReplicaId(u64::MAX - id), replica.clone()));
@@ -705,24 +732,24 @@ fn largest_possible_state_fits_in_a_snapshot() {
         name: "v".repeat(NAME_MAX),
         size: u64::MAX,
         generation: Generation(u64::MAX),
-        user: Some(VmId(u64::MAX)),
-        holder: Some(OfflineVolumeHold { owner, purpose: VolumeHoldPurpose::Verify, since: u64::MAX }),
-        set: replicas.keys().copied().collect(),
+        attached_vm: Some(VmId(u64::MAX)),
+        hold: Some(OfflineVolumeHold { owner, purpose: VolumeHoldPurpose::Verify, since: u64::MAX }),
+        in_sync: replicas.keys().copied().collect(),
         mismatched: replicas.keys().copied().collect(),
-        missing_replicas: u8::MAX,
-        placed_by_user: Some(u64::MAX),
+        missing_replica_count: u8::MAX,
+        user_placement_index: Some(u64::MAX),
         named_after: Some(VmId(u64::MAX)),
         replicas,
-        version: u64::MAX,
-        authority: ReplicaId(u64::MAX),
-        created: u64::MAX,
-        moving: Some(StorageMigration {
+        set_version: u64::MAX,
+        authoritative_replica: ReplicaId(u64::MAX),
+        created_at: u64::MAX,
+        migration: Some(StorageMigration {
             op: op_id(1),
             from,
             to,
-            kept: Some(VolumeMoveRetention { since: u64::MAX, report }),
+            verified: Some(VolumeMoveRetention { since: u64::MAX, report }),
         }),
-        incomplete: true,
+        import_incomplete: true,
         restore: None,
         annotations: tagged.boxed(),
         image: None,
@@ -730,14 +757,14 @@ fn largest_possible_state_fits_in_a_snapshot() {
         rewind: Some(crate::volume::ReplicaRewindDecision {
             replica: ReplicaId(u64::MAX),
             generation: Generation(u64::MAX),
-            ahead: (1..4).map(|less| ReplicaId(u64::MAX - less)).collect(),
+            members_ahead: (1..4).map(|less| ReplicaId(u64::MAX - less)).collect(),
         }),
         snapshot: Some(VolumeSnapshot {
-            of: DATA,
+            source_volume: DATA,
             label: "s".repeat(NAME_MAX),
-            whole: true,
+            is_finished: true,
             generation: Generation(u64::MAX),
-            moment: u64::MAX,
+            taken_at: u64::MAX,
         }),
     };
     state.volumes = (0..VOLUMES_MAX as u64).map(|id| (VolumeId(u64::MAX - id), volume.clone())).collect();
@@ -750,7 +777,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
         until: u64::MAX,
         nodes: (0..NODES_MAX as u64).map(|node| NodeId(u64::MAX - node)).collect(),
         kinds: FaultKind::ALL.into(),
-        left: FAULTS_MAX,
+        faults_left: FAULTS_MAX,
     };
     let fault = InjectedFault {
         id: op_id(2),
@@ -799,33 +826,33 @@ fn add_largest_backups(state: &mut ClusterState) {
         id: repository,
         name: name(),
         settings,
-        added: max,
+        added_at: max,
         locked_until: Some(max),
         inventory,
         damage,
     };
     state.backups.repositories = (0..REPOSITORIES_MAX as u64).map(|id| (RepositoryId(max - id), one.clone())).collect();
-    let proof = ProofSettings { check: Some(setting()), timeout_ms: max };
+    let proof = RestoreTestSettings { check: Some(setting()), timeout_ms: max };
     let vms = VmSelection::Only((0..BACKUP_JOB_VMS_MAX as u64).map(|id| VmId(max - id)).collect());
     let settings = BackupJobSettings {
         vms,
         schedule: setting(),
-        zone: setting(),
-        keep: setting(),
-        proof: Some(proof.clone()),
+        time_zone: setting(),
+        retention: setting(),
+        restore_test: Some(proof.clone()),
         ..job_settings(repository)
     };
-    let earlier_dues = vec![max; BACKUP_JOB_EARLIER_DUES_MAX];
+    let earlier_due_times = vec![max; BACKUP_JOB_EARLIER_DUES_MAX];
     let deleted_vms = (0..BACKUP_JOB_DELETED_VMS_MAX as u64).map(|id| (VmId(max - id), name())).collect();
-    let one = BackupJob { id: job, name: name(), settings, last_due: max, earlier_dues, deleted_vms };
+    let one = BackupJob { id: job, name: name(), settings, last_due_at: max, earlier_due_times, deleted_vms };
     state.backups.jobs = (0..BACKUP_JOBS_MAX as u64).map(|id| (BackupJobId(max - id), one.clone())).collect();
     let task = BackupTask {
         id: BackupTaskId(max),
         repository,
         vm: Some(VmId(max)),
         job: Some(job),
-        work: BackupWork::Prove { backup: max, proof },
-        queued: max,
+        work: BackupWork::RestoreTest { backup: max, settings: proof },
+        queued_at: max,
         node: NodeId(max),
         runner: Some(daemon(NodeId(max), max)),
         attempts: u8::MAX,
@@ -836,8 +863,14 @@ fn add_largest_backups(state: &mut ClusterState) {
     state.backups.last_id = max;
     state.backups.last_task = max;
     let missing = MissingUnits::covering(1 << 40, core::iter::once(0..1 << 40));
-    let restore =
-        VolumeRestore { repository, backup: max, disk: name(), missing, test: Some(task.id), failure: Some(text()) };
+    let restore = VolumeRestore {
+        repository,
+        backup: max,
+        disk: name(),
+        missing,
+        restore_test: Some(task.id),
+        failure: Some(text()),
+    };
     for id in (0..RESTORES_MAX as u64).map(|id| VolumeId(max - id)) {
         state.volumes.insert(id, Volume { restore: Some(restore.clone().into()), ..state.volumes[&id].clone() });
     }

@@ -7,8 +7,14 @@ use crate::{
 };
 
 pub(super) fn restart(expect: u64, to: NodeId) -> Command {
-    VmCommand::Restart { vm: WEB, expect: Generation(expect), to, term: 0, silence: MeasuredHaRestartDelays::default() }
-        .into()
+    VmCommand::RestartElsewhere {
+        vm: WEB,
+        expect: Generation(expect),
+        to,
+        term: 0,
+        delays: MeasuredHaRestartDelays::default(),
+    }
+    .into()
 }
 
 /// Three daemons of this version; web runs on n1 at generation 1 with restart protection.
@@ -27,22 +33,22 @@ fn restart_needs_the_owners_lease_commitment() {
     cluster.refuse_with(N2, restart(1, N2), "has not committed to a lease");
     cluster.refuse(N2, leased(1, SECOND_RUN));
     cluster.refuse(N1, leased(1, FIRST_RUN));
-    assert_eq!(cluster.accept(N1, leased(1, SECOND_RUN)), ApplyOutcome::Owned(Generation(1)));
+    assert_eq!(cluster.accept(N1, leased(1, SECOND_RUN)), ApplyOutcome::NewGeneration(Generation(1)));
     assert!(!cluster.web().is_at_risk());
 
     cluster.refuse(N2, restart(1, N1));
-    assert_eq!(cluster.accept(N2, restart(1, N2)), ApplyOutcome::Owned(Generation(2)));
+    assert_eq!(cluster.accept(N2, restart(1, N2)), ApplyOutcome::NewGeneration(Generation(2)));
     assert_eq!(
         cluster.web_state(),
         (Generation(2), stopped(VmStopCause::HostLost("n1 stopped responding".to_string())))
     );
     assert_eq!((cluster.web().home, cluster.web().desired), (N2, DesiredVmState::Running));
     assert_eq!(cluster.last_event(), "n1 stopped responding: VM web is started on n2");
-    assert!(matches!(cluster.refuse(N1, claim(1, SECOND_RUN)), Refusal::Generation { .. }), "n1 comes back");
+    assert!(matches!(cluster.refuse(N1, claim(1, SECOND_RUN)), Refusal::StaleGeneration { .. }), "n1 comes back");
     cluster.accept(N2, claim(2, SECOND_RUN));
 
     // The new owner knows that it needs a lease, or it would not have known of the generation it claimed.
-    assert_eq!(cluster.accept(N1, restart(3, N3)), ApplyOutcome::Owned(Generation(4)));
+    assert_eq!(cluster.accept(N1, restart(3, N3)), ApplyOutcome::NewGeneration(Generation(4)));
 }
 
 #[test]
@@ -117,15 +123,15 @@ fn a_vm_that_nobody_can_take_over_is_started_elsewhere() {
     };
     let (mut cluster, op) = in_lockstep();
     cluster.refuse(N3, end_pair(op, 2));
-    assert_eq!(cluster.accept(N2, end_pair(op, 2)), ApplyOutcome::Owned(Generation(3)));
+    assert_eq!(cluster.accept(N2, end_pair(op, 2)), ApplyOutcome::NewGeneration(Generation(3)));
     assert_eq!(cluster.last_event(), "VM web no longer has a secondary: no answer");
-    assert_eq!(cluster.accept(N3, restart(3, N3)), ApplyOutcome::Owned(Generation(4)));
+    assert_eq!(cluster.accept(N3, restart(3, N3)), ApplyOutcome::NewGeneration(Generation(4)));
 
     // The owner's daemon was restarted, too, and its host died before it reported on the guest.
     let (mut cluster, op) = in_lockstep();
     cluster.accept(N1, start_upgraded(N1, SECOND_RUN));
-    assert_eq!(cluster.accept(N2, end_pair(op, 2)), ApplyOutcome::Owned(Generation(3)));
-    assert_eq!(cluster.accept(N3, restart(3, N3)), ApplyOutcome::Owned(Generation(4)));
+    assert_eq!(cluster.accept(N2, end_pair(op, 2)), ApplyOutcome::NewGeneration(Generation(3)));
+    assert_eq!(cluster.accept(N3, restart(3, N3)), ApplyOutcome::NewGeneration(Generation(4)));
 
     let (mut cluster, op) = in_lockstep();
     cluster.state.level = FAILED_TAKEOVERS_SINCE - 1;
@@ -137,7 +143,7 @@ fn vm_that_fails_to_start_gets_another_home() {
     let mut cluster = restart_requested();
     let cause = VmStopCause::StartFailed("no kernel".to_string());
     cluster.accept(N1, release(1, SECOND_RUN, cause.clone()));
-    assert_eq!(cluster.accept(N2, restart(2, N2)), ApplyOutcome::Owned(Generation(2)));
+    assert_eq!(cluster.accept(N2, restart(2, N2)), ApplyOutcome::NewGeneration(Generation(2)));
     assert_eq!((cluster.web().home, cluster.web_state()), (N2, (Generation(2), stopped(cause))));
     assert_eq!(cluster.web().failed_starts, 1, "its backoff keeps growing");
     assert_eq!(cluster.last_event(), "n1 did not start it: VM web is started on n2");
@@ -163,7 +169,7 @@ fn replicas_of_failed_host_leave_the_set() {
     cluster.accept(N1, leased(2, SECOND_RUN));
     assert_eq!(cluster.set().2, [R1, R2]);
     cluster.accept(N3, restart(2, N2));
-    assert_eq!((cluster.set().2, cluster.data().authority), (vec![R2], R2));
+    assert_eq!((cluster.set().2, cluster.data().authoritative_replica), (vec![R2], R2));
     cluster.accept(N2, claim(3, SECOND_RUN));
 
     // The last one in sync stays: nobody else has everything.
@@ -175,19 +181,19 @@ fn replicas_of_failed_host_leave_the_set() {
 #[test]
 fn next_incarnation_resumes_the_kept_guest() {
     let mut cluster = restart_requested();
-    let resume = |expect, incarnation| VmCommand::Continue { vm: WEB, expect: Generation(expect), incarnation };
+    let resume = |expect, incarnation| VmCommand::ResumeKeptGuest { vm: WEB, expect: Generation(expect), incarnation };
     assert!(matches!(cluster.refuse(N1, resume(1, SECOND_RUN)), Refusal::WrongPhase { .. }), "it owns it already");
     let restart = |after| start_upgraded(N1, after);
     cluster.accept(N1, restart(SECOND_RUN));
     // Even if a stop was requested meanwhile, it must resume to shut down gracefully.
     cluster.accept(N1, set_desired(STOP));
     assert!(matches!(cluster.refuse(N2, resume(1, SECOND_RUN)), Refusal::NotPermitted { .. }));
-    assert!(matches!(cluster.refuse(N1, resume(0, Incarnation(3))), Refusal::Generation { .. }));
+    assert!(matches!(cluster.refuse(N1, resume(0, Incarnation(3))), Refusal::StaleGeneration { .. }));
 
-    assert_eq!(cluster.accept(N1, resume(1, Incarnation(3))), ApplyOutcome::Owned(Generation(2)));
+    assert_eq!(cluster.accept(N1, resume(1, Incarnation(3))), ApplyOutcome::NewGeneration(Generation(2)));
     assert_eq!(cluster.web_state(), (Generation(2), running(daemon(N1, 3))));
     assert_eq!(cluster.last_event(), "VM web resumes after a restart of the daemon on n1");
-    assert!(matches!(cluster.refuse(N1, claim(1, Incarnation(3))), Refusal::Generation { .. }), "never both");
+    assert!(matches!(cluster.refuse(N1, claim(1, Incarnation(3))), Refusal::StaleGeneration { .. }), "never both");
 
     cluster.accept(N1, release(2, Incarnation(3), VmStopCause::Operator));
     cluster.accept(N1, restart(Incarnation(3)));
@@ -198,12 +204,12 @@ fn next_incarnation_resumes_the_kept_guest() {
 fn a_vm_is_unprotected_while_only_its_own_host_has_its_volume_in_sync() {
     let mut cluster = upgraded(ClusterStateFixture::with_web_writing());
     cluster.accept(N1, protect(Protection::Restart));
-    cluster.accept(N1, VmCommand::Leased { vm: WEB, expect: cluster.web().generation, incarnation: FIRST_RUN });
+    cluster.accept(N1, VmCommand::CommitToLease { vm: WEB, expect: cluster.web().generation, incarnation: FIRST_RUN });
     let unprotected = |cluster: &ClusterStateFixture| {
-        (cluster.state.is_unprotected(cluster.web()), cluster.web().exposure.since.is_some())
+        (cluster.state.is_unprotected(cluster.web()), cluster.web().unprotected_time.since.is_some())
     };
     assert_eq!(unprotected(&cluster), (false, false));
 
-    cluster.accept(N1, leave(R2, cluster.data().generation.0, cluster.data().version));
+    cluster.accept(N1, leave(R2, cluster.data().generation.0, cluster.data().set_version));
     assert_eq!(unprotected(&cluster), (true, true));
 }

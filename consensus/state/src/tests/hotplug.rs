@@ -44,15 +44,15 @@ fn ports(cluster: &ClusterStateFixture) -> (PortAssignments, PortAssignments) {
 fn disk_hotplug_adds_and_removes() {
     let mut cluster = fixture();
     let before = extra(&cluster).generation;
-    let ApplyOutcome::Owned(generation) = cluster.accept(N1, plug(EXTRA_DISK)) else { panic!("owned") };
+    let ApplyOutcome::NewGeneration(generation) = cluster.accept(N1, plug(EXTRA_DISK)) else { panic!("owned") };
     assert_eq!(generation, before.next(), "the previous writer is fenced");
-    assert_eq!(extra(&cluster).user, Some(WEB));
+    assert_eq!(extra(&cluster).attached_vm, Some(WEB));
     assert_eq!(cluster.last_event(), "VM web now has volume extra");
     assert_eq!(ports(&cluster).0, [(1, 0), (2, 1)]);
     cluster.refuse(N1, plug(EXTRA_DISK));
 
     cluster.accept(N1, unplug(EXTRA_DISK));
-    assert_eq!((extra(&cluster).user, ports(&cluster).0), (None, [(1, 0)].into()));
+    assert_eq!((extra(&cluster).attached_vm, ports(&cluster).0), (None, [(1, 0)].into()));
     assert_eq!(cluster.last_event(), "VM web no longer has volume extra");
     cluster.refuse(N1, unplug(EXTRA_DISK));
 }
@@ -112,7 +112,7 @@ fn pending_spec_gets_hotplugged_devices() {
     cluster.accept(N2, VmCommand::ChangeVm { vm: WEB, change });
     cluster.accept(N1, plug(EXTRA_DISK));
     cluster.accept(N1, plug(HotpluggableDevice::Nic(test_nic(1))));
-    let next = cluster.web().next.clone().expect("the memory waits");
+    let next = cluster.web().next_spec.clone().expect("the memory waits");
     assert_eq!((next.memory_mib, next.disks.len(), next.nics.len()), (1024, 2, 2));
     assert_eq!(cluster.web().spec.memory_mib, 512);
 }
@@ -140,7 +140,7 @@ fn a_vm_without_ports_gets_them_at_its_next_start() {
     cluster.accept(N2, change(true));
     assert_eq!(cluster.last_event(), "VM web was changed, partly effective at its next start: hotplug");
     assert_eq!(cluster.web().spec.ports, None, "it runs as it is");
-    let next = cluster.web().next.clone().expect("it waits");
+    let next = cluster.web().next_spec.clone().expect("it waits");
     assert_eq!(next.ports.map(|ports| ports.nics.into_values().collect()), Some([0].to_vec()));
 
     let machine =
@@ -178,7 +178,7 @@ fn nic_keeps_its_port_in_the_pending_spec() {
     let nics = Some(cluster.web().spec.nics[..1].to_vec());
     cluster.accept(N1, change_web(VmSpecChange { nics, ..VmSpecChange::default() }));
     cluster.accept(N1, plug(HotpluggableDevice::Nic(test_nic(2))));
-    let next = cluster.web().next.clone().and_then(|next| next.ports).expect("it waits");
+    let next = cluster.web().next_spec.clone().and_then(|next| next.ports).expect("it waits");
     assert_eq!(next.nics.get(&test_nic(2).mac), Some(&2));
     assert_eq!(next.nics.len(), 2);
 }
@@ -255,12 +255,15 @@ fn iso_needs_a_drive_but_no_port() {
         cluster.refuse(N1, plug(HotpluggableDevice::Iso(EXTRA, taken_or_missing)));
     }
     cluster.accept(N1, plug(HotpluggableDevice::Iso(EXTRA, 1)));
-    assert_eq!(extra(&cluster).user, Some(WEB));
+    assert_eq!(extra(&cluster).attached_vm, Some(WEB));
     cluster.refuse(N1, change_web(VmSpecChange { screen: Some(false), ..VmSpecChange::default() }));
 
     cluster.refuse(N1, unplug(HotpluggableDevice::Iso(EXTRA, 0)));
     cluster.accept(N1, unplug(HotpluggableDevice::Iso(EXTRA, 1)));
-    assert_eq!((extra(&cluster).user, cluster.web().spec.isos().collect::<Vec<_>>()), (None, [(DATA, 0)].into()));
+    assert_eq!(
+        (extra(&cluster).attached_vm, cluster.web().spec.isos().collect::<Vec<_>>()),
+        (None, [(DATA, 0)].into())
+    );
 }
 
 #[test]

@@ -7,16 +7,16 @@ use crate::JoinTokenRefusal;
 fn bootstrap_happens_once_and_first() {
     let mut fixture = ClusterStateFixture::empty();
     let early = fixture.refuse(N1, create("web", N1, DesiredVmState::Running));
-    assert_eq!(early, Refusal::Founding("not initialized yet; run `pollux cluster init`".to_string()));
+    assert_eq!(early, Refusal::BootstrapState("not initialized yet; run `pollux cluster init`".to_string()));
 
     assert_eq!(fixture.accept(N1, bootstrap()), ApplyOutcome::Joined(N1));
     assert_eq!(fixture.state.cluster, Some(ClusterId([0xc0; 16])));
     let first = &fixture.state.nodes[&N1];
-    assert!(first.authority);
+    assert!(first.holds_ca_key);
     assert_eq!((first.name.as_str(), first.incarnation), ("n1", Incarnation(0)));
     assert_eq!(fixture.last_event(), "the cluster was created on n1");
 
-    assert!(matches!(fixture.refuse(N1, bootstrap()), Refusal::Founding(_)));
+    assert!(matches!(fixture.refuse(N1, bootstrap()), Refusal::BootstrapState(_)));
 }
 
 #[test]
@@ -27,7 +27,7 @@ fn bootstrap_refuses_bad_address_or_name() {
     for (name, address) in [("N1", "192.0.2.1:7000"), ("", "192.0.2.1:7000"), ("n1", "0.0.0.0:7000"), ("n1", "[::1]:0")]
     {
         let address = address.parse().expect("an address");
-        let refusal = fixture.refuse(N1, Command::Found { cluster, name: name.to_string(), address, key });
+        let refusal = fixture.refuse(N1, Command::Bootstrap { cluster, name: name.to_string(), address, key });
         assert!(matches!(refusal, Refusal::Invalid { .. }), "{name:?} at {address}: {refusal}");
     }
     assert!(fixture.state.nodes.is_empty());
@@ -40,7 +40,7 @@ fn a_node_joins_with_its_token() {
 
     assert_eq!(fixture.accept(N1, join(N2)), ApplyOutcome::Joined(N2));
     let node = &fixture.state.nodes[&N2];
-    assert!(!node.authority);
+    assert!(!node.holds_ca_key);
     assert_eq!((node.name.as_str(), node.address), ("n2", address(N2)));
     assert_eq!(fixture.last_event(), "n2 joined at 192.0.2.3:7002");
 }
@@ -60,24 +60,24 @@ fn invalid_token_uses_are_refused() {
     let mut fixture = ClusterStateFixture::bootstrapped();
 
     // Never issued.
-    assert!(matches!(fixture.refuse(N1, join(N2)), Refusal::Token(JoinTokenRefusal::Unknown)));
+    assert!(matches!(fixture.refuse(N1, join(N2)), Refusal::JoinToken(JoinTokenRefusal::Unknown)));
 
     // Issued for another name.
     fixture.accept(N1, token(N2, NOON + 1_000));
     let other = Command::Join { secret_hash: bytes(N2), name: "n9".to_string(), address: address(N2), key: bytes(N2) };
     let refusal = fixture.refuse(N1, other);
-    assert!(matches!(refusal, Refusal::Token(JoinTokenRefusal::OtherName { made_for, .. }) if made_for == "n2"));
+    assert!(matches!(refusal, Refusal::JoinToken(JoinTokenRefusal::OtherName { made_for, .. }) if made_for == "n2"));
 
     // Used by somebody else.
     fixture.accept(N1, join(N2));
     let impostor =
         Command::Join { secret_hash: bytes(N2), name: "n2".to_string(), address: address(N3), key: bytes(N3) };
-    assert!(matches!(fixture.refuse(N1, impostor), Refusal::Token(JoinTokenRefusal::Used { by }) if by == "n2"));
+    assert!(matches!(fixture.refuse(N1, impostor), Refusal::JoinToken(JoinTokenRefusal::Used { by }) if by == "n2"));
 
     // Expired to the millisecond.
     fixture.accept(N1, token(N3, NOON + 1_000));
     fixture.now = NOON + 1_000;
-    assert!(matches!(fixture.refuse(N1, join(N3)), Refusal::Token(JoinTokenRefusal::Expired)));
+    assert!(matches!(fixture.refuse(N1, join(N3)), Refusal::JoinToken(JoinTokenRefusal::Expired)));
     assert_eq!(fixture.state.nodes.len(), 2);
 }
 
@@ -103,7 +103,7 @@ fn a_token_must_have_time_left_and_a_secret_of_its_own() {
     let n4 = NodeId(4);
     assert!(matches!(fixture.refuse(N1, token(n4, NOON)), Refusal::Invalid { what, .. } if what == "ttl"));
     fixture.accept(N1, token(n4, NOON + 1));
-    assert!(matches!(fixture.refuse(N1, token(n4, NOON + 1)), Refusal::Token(_)));
+    assert!(matches!(fixture.refuse(N1, token(n4, NOON + 1)), Refusal::JoinToken(_)));
 }
 
 #[test]
@@ -115,8 +115,14 @@ fn each_daemon_start_is_a_new_incarnation() {
     assert_eq!(fixture.state.nodes[&N2].incarnation, Incarnation(1));
 
     let address = "198.51.100.9:7100".parse().expect("an address");
-    fixture
-        .accept(N1, Command::StartIncarnation { after: Incarnation(2), address, facts: HostCapabilities::default() });
+    fixture.accept(
+        N1,
+        Command::StartIncarnation {
+            previous_incarnation: Incarnation(2),
+            address,
+            capabilities: HostCapabilities::default(),
+        },
+    );
     assert_eq!(fixture.state.nodes[&N1].address, address);
     assert_eq!(fixture.last_event(), "the daemon of n1 started again at 198.51.100.9:7100");
 }
@@ -133,10 +139,13 @@ fn late_start_proposal_does_not_replace_live_incarnation() {
 #[test]
 fn two_hosts_can_swap_addresses() {
     let mut fixture = ClusterStateFixture::three_nodes();
-    let facts = HostCapabilities::default();
-    let after = FIRST_RUN;
-    fixture.accept(N1, Command::StartIncarnation { after, address: address(N2), facts: facts.clone() });
-    fixture.accept(N2, Command::StartIncarnation { after, address: address(N1), facts });
+    let capabilities = HostCapabilities::default();
+    let previous_incarnation = FIRST_RUN;
+    fixture.accept(
+        N1,
+        Command::StartIncarnation { previous_incarnation, address: address(N2), capabilities: capabilities.clone() },
+    );
+    fixture.accept(N2, Command::StartIncarnation { previous_incarnation, address: address(N1), capabilities });
     assert_eq!((fixture.state.nodes[&N1].address, fixture.state.nodes[&N2].address), (address(N2), address(N1)));
 }
 
@@ -153,14 +162,18 @@ fn unknown_node_cannot_propose() {
 #[test]
 fn ca_key_flag_follows_the_last_report() {
     let mut fixture = ClusterStateFixture::three_nodes();
-    let start = |after, facts| Command::StartIncarnation { after, address: address(N1), facts };
+    let start = |previous_incarnation, capabilities| Command::StartIncarnation {
+        previous_incarnation,
+        address: address(N1),
+        capabilities,
+    };
     fixture.accept(N1, start(FIRST_RUN, HostCapabilities::default()));
-    assert!(fixture.state.nodes[&N1].authority, "it says nothing about it");
+    assert!(fixture.state.nodes[&N1].holds_ca_key, "it says nothing about it");
     fixture.accept(N1, start(Incarnation(2), HostCapabilities::default().with_ca_key(false)));
-    assert!(!fixture.state.nodes[&N1].authority, "its key is gone");
+    assert!(!fixture.state.nodes[&N1].holds_ca_key, "its key is gone");
 
     fixture.accept(N2, start_with(N2, FIRST_RUN, HostCapabilities::default().with_ca_key(true)));
-    assert!(fixture.state.nodes[&N2].authority);
+    assert!(fixture.state.nodes[&N2].holds_ca_key);
 }
 
 #[test]
@@ -171,7 +184,7 @@ fn address_of_a_node_that_is_down_can_be_reused_from_level_8() {
     fixture.accept(N1, token(n4, u64::MAX));
     fixture.refuse_with(N1, reinstalled.clone(), "which is not down");
 
-    fixture.accept(N1, Command::Observed { what: crate::outage_event_dedup::NodeOrQuorumChange::Down(N2) });
+    fixture.accept(N1, Command::RecordAvailability { what: crate::outage_event_dedup::NodeOrQuorumChange::Down(N2) });
     fixture.state.level = 7;
     fixture.refuse_with(N1, reinstalled.clone(), "give this node another");
     fixture.state.level = 8;

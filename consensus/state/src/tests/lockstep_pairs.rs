@@ -21,7 +21,7 @@ pub(super) fn disable_successors(cluster: &mut ClusterStateFixture) {
 pub(super) fn protected() -> (ClusterStateFixture, OpId) {
     let mut cluster = lockstep_requested();
     let op = cluster.pair_with(1, N2);
-    assert_eq!(cluster.accept(N1, paired(op, 1)), ApplyOutcome::Owned(Generation(2)));
+    assert_eq!(cluster.accept(N1, paired(op, 1)), ApplyOutcome::NewGeneration(Generation(2)));
     (cluster, op)
 }
 
@@ -36,7 +36,7 @@ fn a_secondary_takes_over_once_it_protects_and_not_before() {
     cluster.accept(N1, paired(op, 1));
     cluster.refuse(N3, take_over(op, 2, SECOND_RUN));
     cluster.refuse(N2, take_over(op, 2, FIRST_RUN));
-    assert_eq!(cluster.accept(N2, take_over(op, 2, SECOND_RUN)), ApplyOutcome::Owned(Generation(3)));
+    assert_eq!(cluster.accept(N2, take_over(op, 2, SECOND_RUN)), ApplyOutcome::NewGeneration(Generation(3)));
     assert_eq!(cluster.web_state(), (Generation(3), running(daemon(N2, 2))));
     assert_eq!((cluster.web().home, &cluster.web().pair), (N2, &None));
     assert_eq!(cluster.last_event(), "n2 takes VM web over from n1: no answer");
@@ -45,13 +45,13 @@ fn a_secondary_takes_over_once_it_protects_and_not_before() {
 #[test]
 fn first_of_end_pair_and_takeover_wins() {
     let (mut cluster, op) = protected();
-    assert_eq!(cluster.accept(N1, end_pair(op, 2)), ApplyOutcome::Owned(Generation(3)));
-    assert!(matches!(cluster.refuse(N2, take_over(op, 2, SECOND_RUN)), Refusal::Generation { .. }));
+    assert_eq!(cluster.accept(N1, end_pair(op, 2)), ApplyOutcome::NewGeneration(Generation(3)));
+    assert!(matches!(cluster.refuse(N2, take_over(op, 2, SECOND_RUN)), Refusal::StaleGeneration { .. }));
     assert_eq!(cluster.web_state(), (Generation(3), running(daemon(N1, 2))));
 
     let (mut cluster, op) = protected();
     cluster.accept(N2, take_over(op, 2, SECOND_RUN));
-    assert!(matches!(cluster.refuse(N1, end_pair(op, 2)), Refusal::Generation { .. }));
+    assert!(matches!(cluster.refuse(N1, end_pair(op, 2)), Refusal::StaleGeneration { .. }));
     assert_eq!(cluster.web_state(), (Generation(3), running(daemon(N2, 2))));
 }
 
@@ -76,12 +76,12 @@ fn lockstep_needs_three_nodes_and_a_vm_that_runs() {
     assert!(matches!(cluster.refuse(N3, begin_pair(1, N1)), Refusal::Invalid { .. }), "its own owner");
     cluster.pair_with(1, N2);
     cluster.refuse(N3, begin_pair(1, N3));
-    let remove = Command::RemoveNode { node: N2, after: SECOND_RUN, heir: N1, lost: false };
+    let remove = Command::RemoveNode { node: N2, expected_incarnation: SECOND_RUN, new_home: N1, lost: false };
     cluster.refuse_with(N3, remove, "secondary of VM web");
 
     let mut cluster = ClusterStateFixture::with_web();
     cluster.restart_all_at(LEVEL);
-    cluster.accept(N1, Command::RemoveNode { node: N3, after: SECOND_RUN, heir: N1, lost: false });
+    cluster.accept(N1, Command::RemoveNode { node: N3, expected_incarnation: SECOND_RUN, new_home: N1, lost: false });
     cluster.refuse_with(N1, protect(Protection::Lockstep), "lockstep needs 3");
 }
 
@@ -95,7 +95,7 @@ fn without_successors_pair_ends_before_migration() {
         "its owner may be dead, and the copy all there is"
     );
     cluster.accept(N1, end_pair(op, 2));
-    let under_way = VmOwnershipPhase::Moving { op: migration, from: daemon(N1, 2), to: daemon(N2, 2) };
+    let under_way = VmOwnershipPhase::Migrating { op: migration, from: daemon(N1, 2), to: daemon(N2, 2) };
     assert_eq!((cluster.web_state(), &cluster.web().pair), ((Generation(3), under_way), &None));
     cluster.refuse(N3, begin_pair(3, N3));
 
@@ -121,7 +121,7 @@ fn queued_migration_survives_pairing() {
     cluster.accept(N1, equal(migration, 2, 3));
     assert!(cluster.state.awaits_unpairing(WEB), "everything else is there");
     cluster.accept(N1, end_pair(op, 2));
-    let under_way = VmOwnershipPhase::Moving { op: migration, from: daemon(N1, 2), to: daemon(N3, 2) };
+    let under_way = VmOwnershipPhase::Migrating { op: migration, from: daemon(N1, 2), to: daemon(N3, 2) };
     assert_eq!((cluster.web_state(), &cluster.web().pair), ((Generation(3), under_way), &None));
     assert_eq!(cluster.set().0, 2, "who writes to the volume has not changed");
     cluster.accept(N3, switchover(migration, 3, SECOND_RUN));
@@ -205,8 +205,10 @@ fn only_due_migrations_end_their_pairs() {
     let mut names = vec![WEB];
     for name in ["a", "b", "c"] {
         let vm = cluster.run_vm(spec(name), N1);
-        cluster
-            .accept(N3, VmCommand::Protect { vm, protection: Protection::Lockstep, policy: LockstepPolicy::default() });
+        cluster.accept(
+            N3,
+            VmCommand::SetProtection { vm, protection: Protection::Lockstep, policy: LockstepPolicy::default() },
+        );
         cluster.accept(N3, VmCommand::BeginPair { vm, expect: Generation(1), to: N2 });
         names.push(vm);
     }
@@ -220,9 +222,9 @@ fn only_due_migrations_end_their_pairs() {
 #[test]
 fn lockstep_options_are_validated() {
     let mut cluster = lockstep_requested();
-    let request = |max_latency_ms, max_held_back_percent| {
-        let policy = LockstepPolicy { max_latency_ms, max_held_back_percent, preferred_secondary: None };
-        Command::from(VmCommand::Protect { vm: WEB, protection: Protection::Lockstep, policy })
+    let request = |max_latency_ms, max_throttle_percent| {
+        let policy = LockstepPolicy { max_latency_ms, max_throttle_percent, preferred_secondary: None };
+        Command::from(VmCommand::SetProtection { vm: WEB, protection: Protection::Lockstep, policy })
     };
     for (bad, why) in [
         (request(Some(0), None), "1 to 10000 ms"),
@@ -236,7 +238,7 @@ fn lockstep_options_are_validated() {
     let kept = cluster.state.vms[&WEB].lockstep_policy;
     assert_eq!(
         kept,
-        LockstepPolicy { max_latency_ms: Some(20), max_held_back_percent: Some(50), preferred_secondary: None }
+        LockstepPolicy { max_latency_ms: Some(20), max_throttle_percent: Some(50), preferred_secondary: None }
     );
     cluster.accept(N3, request(None, None));
     assert_eq!(cluster.state.vms[&WEB].lockstep_policy, LockstepPolicy::default(), "the last request wins");
@@ -247,7 +249,7 @@ fn preferred_secondary_makes_other_pair_unwanted() {
     let mut cluster = lockstep_requested();
     let prefer = |node| {
         let policy = LockstepPolicy { preferred_secondary: Some(node), ..LockstepPolicy::default() };
-        Command::from(VmCommand::Protect { vm: WEB, protection: Protection::Lockstep, policy })
+        Command::from(VmCommand::SetProtection { vm: WEB, protection: Protection::Lockstep, policy })
     };
     cluster.refuse_with(N3, prefer(N1), "choose another node");
 

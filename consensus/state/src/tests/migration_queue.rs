@@ -22,7 +22,7 @@ fn begin(cluster: &mut ClusterStateFixture, vm: VmId, to: NodeId) -> OpId {
 }
 
 fn abort(cluster: &mut ClusterStateFixture, vm: VmId, op: OpId) {
-    cluster.accept(N1, VmCommand::AbortMove { vm, op, expect: Generation(1), reason: "the link broke".into() });
+    cluster.accept(N1, VmCommand::AbortMigration { vm, op, expect: Generation(1), reason: "the link broke".into() });
 }
 
 fn is_queued(cluster: &ClusterStateFixture, op: OpId) -> bool {
@@ -118,14 +118,14 @@ fn a_switchover_that_was_committed_is_not_cancelled() {
 #[test]
 fn target_reports_downtime_once_after_success() {
     let (mut cluster, op) = ClusterStateFixture::with_web_arriving();
-    let downtime = |silence_ms| Command::HeardAgain { op, silence_ms };
+    let downtime = |network_downtime_ms| Command::RecordDowntime { op, network_downtime_ms };
     cluster.refuse(N2, downtime(120));
     cluster.accept(N2, arrived(op, 2));
     cluster.refuse(N1, downtime(1));
     cluster.accept(N2, downtime(120));
     cluster.refuse(N2, downtime(130));
     let Some(OperationResult::Succeeded(report)) = cluster.result(op) else { panic!("succeeded") };
-    assert_eq!(report.silence_ms, Some(120));
+    assert_eq!(report.network_downtime_ms, Some(120));
 }
 
 #[test]

@@ -10,16 +10,16 @@ fn migration_completes_on_the_target() {
     let to = daemon(N2, 1);
     assert_eq!(
         cluster.web_state(),
-        (Generation(1), VmOwnershipPhase::Moving { op, from, to }),
+        (Generation(1), VmOwnershipPhase::Migrating { op, from, to }),
         "the source lost nothing yet"
     );
     assert_eq!(cluster.last_event(), "VM web is migrating from n1 to n2");
 
-    assert_eq!(cluster.accept(N2, switchover(op, 1, FIRST_RUN)), ApplyOutcome::Owned(Generation(2)));
-    assert_eq!(cluster.web_state(), (Generation(2), VmOwnershipPhase::Arriving { op, from, to }));
+    assert_eq!(cluster.accept(N2, switchover(op, 1, FIRST_RUN)), ApplyOutcome::NewGeneration(Generation(2)));
+    assert_eq!(cluster.web_state(), (Generation(2), VmOwnershipPhase::SwitchedOver { op, from, to }));
     assert_eq!((cluster.web().home, cluster.result(op)), (N1, None));
 
-    assert_eq!(cluster.accept(N2, arrived(op, 2)), ApplyOutcome::Owned(Generation(2)));
+    assert_eq!(cluster.accept(N2, arrived(op, 2)), ApplyOutcome::NewGeneration(Generation(2)));
     assert_eq!(cluster.web_state(), (Generation(2), running(to)));
     assert_eq!(cluster.web().home, N2);
     assert_eq!(cluster.result(op), Some(&OperationResult::Succeeded(report())));
@@ -31,7 +31,7 @@ fn invalid_migrations_are_refused() {
     let mut cluster = ClusterStateFixture::with_web();
     assert!(matches!(cluster.refuse(N1, begin_migration(0, N2)), Refusal::WrongPhase { .. }), "it does not run");
     cluster.accept(N1, claim(0, FIRST_RUN));
-    assert!(matches!(cluster.refuse(N1, begin_migration(0, N2)), Refusal::Generation { .. }));
+    assert!(matches!(cluster.refuse(N1, begin_migration(0, N2)), Refusal::StaleGeneration { .. }));
     assert_eq!(cluster.refuse(N1, begin_migration(1, NodeId(9))), Refusal::NoSuchNode("node-9".to_string()));
     assert!(matches!(cluster.refuse(N1, begin_migration(1, N1)), Refusal::Invalid { what, .. } if what == "to"));
 
@@ -62,7 +62,7 @@ fn only_the_target_incarnation_switches_over() {
         assert!(matches!(cluster.refuse(node, switchover(op, 1, FIRST_RUN)), Refusal::NotPermitted { .. }));
     }
     assert!(matches!(cluster.refuse(N2, switchover(op_id(77), 1, FIRST_RUN)), Refusal::WrongPhase { .. }));
-    assert!(matches!(cluster.refuse(N2, switchover(op, 0, FIRST_RUN)), Refusal::Generation { .. }));
+    assert!(matches!(cluster.refuse(N2, switchover(op, 0, FIRST_RUN)), Refusal::StaleGeneration { .. }));
     assert!(matches!(cluster.refuse(N2, switchover(op, 1, SECOND_RUN)), Refusal::StaleIncarnation { .. }));
     cluster.restart(N2);
     for claimed in [FIRST_RUN, SECOND_RUN] {
@@ -86,14 +86,14 @@ fn switchover_succeeds_after_source_crash() {
 #[test]
 fn first_of_switchover_and_abort_wins() {
     let (mut cluster, op) = ClusterStateFixture::with_web_migrating();
-    assert_eq!(cluster.accept(N1, abort_migration(op, 1)), ApplyOutcome::Owned(Generation(1)));
+    assert_eq!(cluster.accept(N1, abort_migration(op, 1)), ApplyOutcome::NewGeneration(Generation(1)));
     assert_eq!(cluster.web_state(), (Generation(1), running(daemon(N1, 1))));
     assert_eq!(cluster.result(op), Some(&OperationResult::Failed { reason: "the link broke".to_string() }));
     assert_eq!(cluster.last_event(), "the migration of VM web to n2 failed, it stays on n1: the link broke");
     assert!(matches!(cluster.refuse(N2, switchover(op, 1, FIRST_RUN)), Refusal::WrongPhase { .. }));
 
     let (mut cluster, op) = ClusterStateFixture::with_web_arriving();
-    assert!(matches!(cluster.refuse(N1, abort_migration(op, 1)), Refusal::Generation { .. }));
+    assert!(matches!(cluster.refuse(N1, abort_migration(op, 1)), Refusal::StaleGeneration { .. }));
     let refusal = cluster.refuse(N1, abort_migration(op, 2));
     assert!(matches!(refusal, Refusal::WrongPhase { why, .. } if why == "its switchover was committed first"));
 }
@@ -102,7 +102,7 @@ fn first_of_switchover_and_abort_wins() {
 fn only_source_or_target_node_can_abort() {
     let (mut cluster, op) = ClusterStateFixture::with_web_migrating();
     assert!(matches!(cluster.refuse(N3, abort_migration(op, 1)), Refusal::NotPermitted { .. }));
-    assert!(matches!(cluster.refuse(N1, abort_migration(op, 2)), Refusal::Generation { .. }));
+    assert!(matches!(cluster.refuse(N1, abort_migration(op, 2)), Refusal::StaleGeneration { .. }));
     cluster.restart(N1);
     cluster.accept(N1, abort_migration(op, 1));
     assert_eq!(
@@ -131,7 +131,7 @@ fn only_the_target_that_switched_over_arrives() {
     for node in [N1, N3] {
         assert!(matches!(cluster.refuse(node, arrived(op, 2)), Refusal::NotPermitted { .. }));
     }
-    assert!(matches!(cluster.refuse(N2, arrived(op, 1)), Refusal::Generation { .. }));
+    assert!(matches!(cluster.refuse(N2, arrived(op, 1)), Refusal::StaleGeneration { .. }));
     assert!(matches!(cluster.refuse(N2, arrived(op_id(77), 2)), Refusal::WrongPhase { .. }));
     cluster.restart(N2);
     assert!(matches!(cluster.refuse(N2, arrived(op, 2)), Refusal::StaleIncarnation { .. }), "that copy is gone");
@@ -143,12 +143,12 @@ fn target_hands_back_a_vm_it_cannot_run() {
     for node in [N1, N3] {
         assert!(matches!(cluster.refuse(node, give_back(op, 2)), Refusal::NotPermitted { .. }));
     }
-    assert!(matches!(cluster.refuse(N2, give_back(op, 1)), Refusal::Generation { .. }));
-    assert_eq!(cluster.accept(N2, give_back(op, 2)), ApplyOutcome::Owned(Generation(3)));
+    assert!(matches!(cluster.refuse(N2, give_back(op, 1)), Refusal::StaleGeneration { .. }));
+    assert_eq!(cluster.accept(N2, give_back(op, 2)), ApplyOutcome::NewGeneration(Generation(3)));
     assert_eq!(cluster.web_state(), (Generation(3), running(daemon(N1, 1))));
     assert_eq!(cluster.web().home, N1);
     assert_failed(&cluster, op, &["QEMU refused the device state"]);
-    assert!(matches!(cluster.refuse(N2, arrived(op, 2)), Refusal::Generation { .. }), "it cannot change its mind");
+    assert!(matches!(cluster.refuse(N2, arrived(op, 2)), Refusal::StaleGeneration { .. }), "it cannot change its mind");
 }
 
 #[test]
@@ -166,7 +166,7 @@ fn source_boots_vm_after_both_daemons_crash() {
     cluster.restart(N2);
     cluster.accept(N2, give_back(op, 2));
     assert_eq!(cluster.web_state(), (Generation(3), running(daemon(N1, 1))), "a dead incarnation");
-    assert_eq!(cluster.accept(N1, claim(3, SECOND_RUN)), ApplyOutcome::Owned(Generation(4)));
+    assert_eq!(cluster.accept(N1, claim(3, SECOND_RUN)), ApplyOutcome::NewGeneration(Generation(4)));
 }
 
 #[test]
@@ -176,14 +176,14 @@ fn take_back_needs_a_named_operator() {
     cluster.accept(N2, switchover(op, 1, FIRST_RUN));
     let nameless = Command::Vm(VmCommand::TakeBack { vm: WEB, expect: Generation(2), operator: " ".to_string() });
     assert!(matches!(cluster.refuse(N3, nameless), Refusal::Invalid { what, .. } if what == "operator"));
-    assert!(matches!(cluster.refuse(N3, take_back(1)), Refusal::Generation { .. }));
+    assert!(matches!(cluster.refuse(N3, take_back(1)), Refusal::StaleGeneration { .. }));
 
-    assert_eq!(cluster.accept(N3, take_back(2)), ApplyOutcome::Owned(Generation(3)));
+    assert_eq!(cluster.accept(N3, take_back(2)), ApplyOutcome::NewGeneration(Generation(3)));
     assert_eq!(cluster.web_state(), (Generation(3), running(daemon(N1, 1))));
     assert_failed(&cluster, op, &["carol", "n2"]);
     assert_eq!(cluster.last_event(), "carol declared n2 dead and took VM web back to n1");
     let refusal = cluster.refuse(N2, arrived(op, 2));
-    assert!(matches!(refusal, Refusal::Generation { .. }), "the target was not dead: too late");
+    assert!(matches!(refusal, Refusal::StaleGeneration { .. }), "the target was not dead: too late");
 }
 
 #[test]

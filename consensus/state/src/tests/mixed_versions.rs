@@ -31,7 +31,7 @@ fn outdated_daemon_is_refused() {
 
     let refusal = cluster.refuse(N2, start(N2, Incarnation(2), 1));
 
-    assert_eq!(refusal, Refusal::TooOld { node: "n2".into(), level: 1, cluster: 2 });
+    assert_eq!(refusal, Refusal::DaemonTooOld { node: "n2".into(), level: 1, cluster: 2 });
     assert_eq!(cluster.state.nodes[&N2], before);
     cluster.accept(N2, start(N2, Incarnation(2), 3));
     assert_eq!(cluster.state.level, 2, "and never is what only some understand");
@@ -53,7 +53,7 @@ fn unaligned_volume_size_needs_its_level() {
     let ApplyOutcome::PoolAdded(pool) = cluster.accept(N1, add_pool("fast")) else { panic!() };
     let create = |size| Command::CreateVolume { name: "data".into(), size, pools: [pool].into() };
     let odd = (2 << 20) + 512;
-    assert_eq!(cluster.refuse(N1, create(odd)), Refusal::NotYet { needed: 4, cluster: 3 });
+    assert_eq!(cluster.refuse(N1, create(odd)), Refusal::LevelTooLow { needed: 4, cluster: 3 });
 
     cluster.restart_all_at(4);
     let ApplyOutcome::VolumeCreated(volume) = cluster.accept(N1, create(odd)) else { panic!() };
@@ -103,7 +103,7 @@ fn a_watchdog_and_a_priority_wait_until_every_node_knows_them() {
     let created = specs.map(|spec| Command::CreateVm { spec, home: N1, desired: DesiredVmState::Running });
     let commands: Vec<Command> = changed.into_iter().chain(created).collect();
     for command in &commands {
-        assert_eq!(cluster.refuse(N1, command.clone()), Refusal::NotYet { needed: 5, cluster: 4 });
+        assert_eq!(cluster.refuse(N1, command.clone()), Refusal::LevelTooLow { needed: 5, cluster: 4 });
     }
     // Entries that use neither need no higher level.
     let plain = VmSpecChange { memory_mib: Some(1024), ..VmSpecChange::default() };
@@ -124,7 +124,7 @@ fn a_new_kind_of_entry_waits_for_its_level() {
         let proposal = cluster.proposal(N1, add_pool("fast"));
         cluster.state.apply_with(&rules, 1_000, &proposal).outcome
     };
-    assert_eq!(propose(&mut cluster), ApplyOutcome::Refused(Refusal::NotYet { needed: 1, cluster: 0 }));
+    assert_eq!(propose(&mut cluster), ApplyOutcome::Refused(Refusal::LevelTooLow { needed: 1, cluster: 0 }));
 
     cluster.restart_all_at(1);
     assert!(matches!(propose(&mut cluster), ApplyOutcome::PoolAdded(_)));

@@ -96,14 +96,14 @@ struct AckedWritesTestModel {
 impl AckedWritesTestModel {
     fn write(&mut self, cluster: &ClusterStateFixture) {
         self.acknowledged += 1;
-        for replica in &cluster.data().set {
+        for replica in &cluster.data().in_sync {
             self.has.insert(*replica, self.acknowledged);
         }
     }
 
     /// Number of acknowledged writes that are lost if all nodes restart and the authority's data counts.
     fn lost(&self, cluster: &ClusterStateFixture) -> u64 {
-        self.acknowledged - self.has.get(&cluster.data().authority).copied().unwrap_or_default()
+        self.acknowledged - self.has.get(&cluster.data().authoritative_replica).copied().unwrap_or_default()
     }
 }
 
@@ -120,7 +120,7 @@ fn late_join_set(rules: ApplySafetyChecks) -> u64 {
     ledger.write(&cluster);
 
     cluster.apply(&late);
-    let version = cluster.data().version;
+    let version = cluster.data().set_version;
     cluster.propose(N1, leave(R1, 2, version));
     ledger.lost(&cluster)
 }
@@ -149,7 +149,7 @@ fn stale_writer_join(rules: ApplySafetyChecks) -> u64 {
     ledger.write(&cluster);
     cluster.apply(&late);
     let generation = cluster.data().generation.0;
-    let version = cluster.data().version;
+    let version = cluster.data().set_version;
     cluster.propose(N1, leave(R1, generation, version));
     ledger.lost(&cluster)
 }
@@ -208,7 +208,7 @@ fn late_claim(rules: ApplySafetyChecks) -> bool {
     let late = cluster.proposal(N1, claim(0, FIRST_RUN));
     cluster.restart(N1);
     cluster.apply(&late);
-    cluster.web().phase.owner().is_none_or(|owner| cluster.state.is_current(owner))
+    cluster.web().phase.owner().is_none_or(|owner| cluster.state.is_current_incarnation(owner))
 }
 
 #[test]
@@ -247,7 +247,7 @@ fn unleased_restart(rules: ApplySafetyChecks) -> Vec<NodeId> {
     let mut cluster = restart_requested();
     cluster.rules = rules;
     let mut owners = vec![N1];
-    if let ApplyOutcome::Owned(Generation(generation)) = cluster.propose(N3, restart(1, N2)) {
+    if let ApplyOutcome::NewGeneration(Generation(generation)) = cluster.propose(N3, restart(1, N2)) {
         let incarnation = cluster.state.nodes[&N2].incarnation;
         cluster.accept(N2, claim(generation, incarnation));
         owners.push(N2);
@@ -291,7 +291,7 @@ fn removed_node_proposal(reused: bool) -> (bool, bool) {
     let mut cluster = ClusterStateFixture::three_nodes();
     cluster.accept(N1, remove(N3));
     if reused {
-        cluster.state.last_node = N2;
+        cluster.state.last_node_id = N2;
     }
     let n4 = NodeId(4);
     let entries = [(N1, token(n4, NOON + 1_000)), (N1, join(n4)), (N3, add_pool("fast"))];

@@ -16,6 +16,6 @@ fn problem_reported_by_two_leaders_is_one_event() {
         cluster.accept(by, command.clone());
     }
     assert_eq!((cluster.state.last_event - before, cluster.last_event()), (2, "resolved: node n3 is down"));
-    assert_eq!(cluster.state.notifications.channels["chat"].delivered, before);
+    assert_eq!(cluster.state.notifications.channels["chat"].last_delivered_event, before);
     assert!(!format!("{:?}", cluster.state).contains("chat.example.org"), "the URL may hold a token");
 }

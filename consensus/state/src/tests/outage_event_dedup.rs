@@ -5,7 +5,7 @@ use crate::outage_event_dedup::NodeOrQuorumChange::{self, Down, QuorumRestored, 
 
 fn is_recorded(cluster: &mut ClusterStateFixture, by: NodeId, what: NodeOrQuorumChange) -> bool {
     let before = cluster.state.last_event;
-    cluster.accept(by, Command::Observed { what });
+    cluster.accept(by, Command::RecordAvailability { what });
     cluster.state.last_event > before
 }
 

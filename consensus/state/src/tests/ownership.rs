@@ -6,7 +6,7 @@ use crate::limits::STEADY_RUN_MS;
 #[test]
 fn home_claims_a_vm_that_should_run() {
     let mut cluster = ClusterStateFixture::with_web();
-    assert_eq!(cluster.accept(N1, claim(0, FIRST_RUN)), ApplyOutcome::Owned(Generation(1)));
+    assert_eq!(cluster.accept(N1, claim(0, FIRST_RUN)), ApplyOutcome::NewGeneration(Generation(1)));
     assert_eq!(cluster.web_state(), (Generation(1), running(daemon(N1, 1))));
     assert_eq!(cluster.last_event(), "VM web starts on n1");
 }
@@ -15,7 +15,7 @@ fn home_claims_a_vm_that_should_run() {
 fn second_claim_is_refused_with_current_state() {
     let mut cluster = ClusterStateFixture::with_web_running();
     let refusal = cluster.refuse(N1, claim(0, FIRST_RUN));
-    let expected = Refusal::Generation {
+    let expected = Refusal::StaleGeneration {
         vm: "web".to_string(),
         expected: Generation(0),
         current: Generation(1),
@@ -34,14 +34,14 @@ fn only_current_incarnation_of_home_claims() {
     let mut cluster = ClusterStateFixture::with_web();
     let refusal = cluster.refuse(N2, claim(0, FIRST_RUN));
     assert!(matches!(&refusal, Refusal::NotPermitted { by: N2, why, .. } if why == "its home is n1"));
-    assert_eq!(vm_state(&refusal), Some((Generation(0), &stopped(VmStopCause::New))));
+    assert_eq!(vm_state(&refusal), Some((Generation(0), &stopped(VmStopCause::NeverStarted))));
 
     let future = cluster.refuse(N1, claim(0, SECOND_RUN));
     assert!(matches!(future, Refusal::StaleIncarnation { current: FIRST_RUN, .. }));
     cluster.restart(N1);
     let past = cluster.refuse(N1, claim(0, FIRST_RUN));
     assert!(matches!(&past, Refusal::StaleIncarnation { current: SECOND_RUN, .. }));
-    assert_eq!(vm_state(&past), Some((Generation(0), &stopped(VmStopCause::New))));
+    assert_eq!(vm_state(&past), Some((Generation(0), &stopped(VmStopCause::NeverStarted))));
 
     cluster.accept(N1, set_desired(STOP));
     assert!(matches!(cluster.refuse(N1, claim(0, SECOND_RUN)), Refusal::WrongPhase { .. }));
@@ -72,7 +72,7 @@ fn restarted_daemon_must_claim_again() {
         Refusal::StaleIncarnation { .. }
     ));
     // The new incarnation boots it again.
-    assert_eq!(cluster.accept(N1, claim(1, SECOND_RUN)), ApplyOutcome::Owned(Generation(2)));
+    assert_eq!(cluster.accept(N1, claim(1, SECOND_RUN)), ApplyOutcome::NewGeneration(Generation(2)));
     assert_eq!(cluster.web_state(), (Generation(2), running(daemon(N1, 2))));
     assert_eq!(cluster.last_event(), "VM web starts again after a restart of the daemon on n1");
 }
@@ -84,7 +84,7 @@ fn source_restart_fails_the_migration() {
     cluster.accept(N1, claim(1, SECOND_RUN));
     assert_eq!(cluster.web_state(), (Generation(2), running(daemon(N1, 2))));
     assert_failed(&cluster, op, &["n1", "source", "restarted"]);
-    assert!(matches!(cluster.refuse(N2, switchover(op, 1, FIRST_RUN)), Refusal::Generation { .. }));
+    assert!(matches!(cluster.refuse(N2, switchover(op, 1, FIRST_RUN)), Refusal::StaleGeneration { .. }));
 }
 
 #[test]
@@ -97,7 +97,10 @@ fn owner_cannot_claim_a_migrating_vm() {
 fn operator_stop_is_recorded_once() {
     let mut cluster = ClusterStateFixture::with_web_running();
     cluster.accept(N2, set_desired(DesiredVmState::Stopped { force: true }));
-    assert_eq!(cluster.accept(N1, release(1, FIRST_RUN, VmStopCause::Operator)), ApplyOutcome::Owned(Generation(2)));
+    assert_eq!(
+        cluster.accept(N1, release(1, FIRST_RUN, VmStopCause::Operator)),
+        ApplyOutcome::NewGeneration(Generation(2))
+    );
     assert_eq!(cluster.web_state(), (Generation(2), stopped(VmStopCause::Operator)));
     assert_eq!(cluster.web().desired, STOP);
     assert_eq!(cluster.last_event(), "VM web stopped on n1: a user asked for it");
@@ -134,8 +137,11 @@ fn only_its_owners_node_releases_a_vm() {
     let refusal = cluster.refuse(N2, release(1, FIRST_RUN, VmStopCause::Operator));
     assert!(matches!(&refusal, Refusal::NotPermitted { why, .. } if why == "it runs on n1"));
     assert_eq!(vm_state(&refusal), Some((Generation(1), &running(daemon(N1, 1)))));
-    assert!(matches!(cluster.refuse(N1, release(0, FIRST_RUN, VmStopCause::Operator)), Refusal::Generation { .. }));
-    assert!(matches!(cluster.refuse(N1, release(1, FIRST_RUN, VmStopCause::New)), Refusal::Invalid { .. }));
+    assert!(matches!(
+        cluster.refuse(N1, release(0, FIRST_RUN, VmStopCause::Operator)),
+        Refusal::StaleGeneration { .. }
+    ));
+    assert!(matches!(cluster.refuse(N1, release(1, FIRST_RUN, VmStopCause::NeverStarted)), Refusal::Invalid { .. }));
 }
 
 #[test]
@@ -149,7 +155,7 @@ fn stopping_the_vm_fails_its_migration() {
 #[test]
 fn arriving_vm_refuses_claims_and_source_release() {
     let (mut cluster, op) = ClusterStateFixture::with_web_arriving();
-    let arriving = VmOwnershipPhase::Arriving { op, from: daemon(N1, 1), to: daemon(N2, 1) };
+    let arriving = VmOwnershipPhase::SwitchedOver { op, from: daemon(N1, 1), to: daemon(N2, 1) };
     let refusal = cluster.refuse(N1, release(2, FIRST_RUN, VmStopCause::Operator));
     assert!(matches!(&refusal, Refusal::NotPermitted { .. }));
     assert_eq!(vm_state(&refusal), Some((Generation(2), &arriving)));

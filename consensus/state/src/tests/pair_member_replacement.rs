@@ -7,11 +7,11 @@ use super::{
 use crate::ReplaceSecondaryReason;
 
 fn regroup(op: OpId, expect: u64) -> Command {
-    VmCommand::Regroup { vm: WEB, op, expect: Generation(expect) }.into()
+    VmCommand::PromoteSuccessor { vm: WEB, op, expect: Generation(expect) }.into()
 }
 
 fn call_off(op: OpId, expect: u64) -> Command {
-    VmCommand::CallOff { vm: WEB, op, expect: Generation(expect), reason: "no answer".into() }.into()
+    VmCommand::AbortSuccession { vm: WEB, op, expect: Generation(expect), reason: "no answer".into() }.into()
 }
 
 fn drain(node: NodeId) -> Command {
@@ -37,23 +37,23 @@ fn nodes(cluster: &ClusterStateFixture) -> (Option<NodeId>, Option<NodeId>) {
 fn migrating_vm_is_protected_after_every_entry() {
     for (to, second) in [(N2, N1), (N3, N2)] {
         let (mut cluster, _, op) = with_successor(begin_migration(2, to));
-        let exposure = cluster.web().exposure;
+        let exposure = cluster.web().unprotected_time;
         assert!(
-            matches!(cluster.web().display_phase(), VmOwnershipPhase::Moving { .. })
+            matches!(cluster.web().display_phase(), VmOwnershipPhase::Migrating { .. })
                 && !cluster.state.awaits_unpairing(WEB)
         );
         cluster.refuse(to, regroup(op, 2));
         cluster.refuse(to, arrived(op, 2));
 
-        assert_eq!(cluster.accept(N1, regroup(op, 2)), ApplyOutcome::Owned(Generation(3)));
+        assert_eq!(cluster.accept(N1, regroup(op, 2)), ApplyOutcome::NewGeneration(Generation(3)));
         assert_eq!((nodes(&cluster), cluster.web().home), ((Some(to), Some(second)), to));
         cluster.refuse(N1, Command::Cancel { op });
         cluster.refuse(N1, begin_migration(3, N1));
         cluster.refuse(N1, arrived(op, 3));
 
-        assert_eq!(cluster.accept(to, arrived(op, 3)), ApplyOutcome::Owned(Generation(3)));
+        assert_eq!(cluster.accept(to, arrived(op, 3)), ApplyOutcome::NewGeneration(Generation(3)));
         assert_eq!(cluster.result(op), Some(&OperationResult::Succeeded(report())));
-        assert_eq!((cluster.web().successor, cluster.web().exposure), (None, exposure));
+        assert_eq!((cluster.web().successor, cluster.web().unprotected_time), (None, exposure));
     }
 }
 
@@ -121,7 +121,7 @@ fn successor_that_ends_its_pair_early_is_leased() {
     cluster.accept(N1, regroup(op, 2));
     let pair = cluster.pair_op();
     cluster.accept(N2, end_pair(pair, 3));
-    assert!(cluster.web().leased, "if its host dies now, the VM is started elsewhere");
+    assert!(cluster.web().committed_to_lease, "if its host dies now, the VM is started elsewhere");
     cluster.accept(N2, arrived(op, 4));
 }
 
@@ -142,7 +142,7 @@ fn drained_secondary_stays_until_dismissed() {
     cluster.refuse_with(N3, dismiss(), "may stay");
 
     cluster.accept(N3, drain(N2));
-    assert_eq!(cluster.state.replace_reason(cluster.web()), Some(ReplaceSecondaryReason::Drained));
+    assert_eq!(cluster.state.reason_to_replace_secondary(cluster.web()), Some(ReplaceSecondaryReason::Drained));
     assert_eq!(cluster.state.unwanted_pair(cluster.web()), None);
     cluster.accept(N3, dismiss());
     assert_eq!(cluster.state.unwanted_pair(cluster.web()), Some(pair));
@@ -153,8 +153,8 @@ fn drained_secondary_stays_until_dismissed() {
 fn secondary_stays_until_preferred_one_is_synced() {
     let (mut cluster, _) = protected();
     let policy = LockstepPolicy { preferred_secondary: Some(N3), ..LockstepPolicy::default() };
-    cluster.accept(N3, VmCommand::Protect { vm: WEB, protection: Protection::Lockstep, policy });
-    assert_eq!(cluster.state.replace_reason(cluster.web()), Some(ReplaceSecondaryReason::Prefers(N3)));
+    cluster.accept(N3, VmCommand::SetProtection { vm: WEB, protection: Protection::Lockstep, policy });
+    assert_eq!(cluster.state.reason_to_replace_secondary(cluster.web()), Some(ReplaceSecondaryReason::Prefers(N3)));
     assert_eq!(cluster.state.unwanted_pair(cluster.web()), None);
 }
 
@@ -176,5 +176,5 @@ fn the_time_without_a_secondary_is_counted() {
     let op = cluster.pair_with(3, N3);
     cluster.now += 2_000;
     cluster.accept(N1, paired(op, 3));
-    assert_eq!(cluster.web().exposure.total_ms(cluster.now + 60_000), 2_500);
+    assert_eq!(cluster.web().unprotected_time.total_ms(cluster.now + 60_000), 2_500);
 }

@@ -51,9 +51,9 @@ fn pool_and_volume_limits_are_enforced() {
         }
     };
     let pools = fill(&mut cluster, &|number| add_pool(&format!("p{number}")));
-    assert!(matches!(pools, Refusal::Full { .. }), "{pools}");
+    assert!(matches!(pools, Refusal::LimitReached { .. }), "{pools}");
     let volumes = fill(&mut cluster, &|number| create_volume(&format!("v{number}"), &[P1, P2, P3]));
-    assert!(matches!(volumes, Refusal::Full { .. }), "{volumes}");
+    assert!(matches!(volumes, Refusal::LimitReached { .. }), "{volumes}");
     assert_eq!((cluster.state.pools.len(), cluster.state.volumes.len()), (POOLS_MAX, VOLUMES_MAX));
     cluster.state.check().expect("sound");
 }
@@ -63,7 +63,7 @@ fn a_volume_has_a_size_and_one_to_three_different_pools() {
     let mut cluster = ClusterStateFixture::with_new_data();
     assert_eq!(cluster.last_event(), "volume data of 10 GiB was created in n1:fast and n2:fast");
     assert_eq!(cluster.set(), (0, 1, vec![R1, R2]));
-    assert_eq!(cluster.data().authority, R1);
+    assert_eq!(cluster.data().authoritative_replica, R1);
 
     assert_eq!(cluster.refuse(N1, create_volume("data", &[P1])), Refusal::NameTaken("data".to_string()));
     assert_eq!(cluster.refuse(N1, create_volume("logs", &[PoolId(9)])), Refusal::NoSuchPool("pool-9".to_string()));
@@ -150,18 +150,18 @@ fn attach_and_detach_need_a_stopped_vm() {
     cluster.accept(N1, create("web", N1, DesiredVmState::Running));
     assert!(cluster.refuse(N3, attach(0)).to_string().contains("pollux vm stop web"), "it is about to be started");
     cluster.accept(N1, set_desired(STOP));
-    assert_eq!(cluster.accept(N3, attach(0)), ApplyOutcome::Owned(Generation(1)));
+    assert_eq!(cluster.accept(N3, attach(0)), ApplyOutcome::NewGeneration(Generation(1)));
     assert_eq!(cluster.last_event(), "VM web now has volume data");
     assert_volume(&cluster.refuse(N3, attach(1)), "it is attached to VM web");
 
     cluster.accept(N1, set_desired(DesiredVmState::Running));
     cluster.refuse_with(N3, detach(1), "pollux vm stop web");
     cluster.accept(N1, claim(0, FIRST_RUN));
-    assert!(matches!(cluster.refuse(N3, detach(1)), Refusal::VolumeGeneration { .. }), "of before it ran");
+    assert!(matches!(cluster.refuse(N3, detach(1)), Refusal::StaleVolumeGeneration { .. }), "of before it ran");
     cluster.refuse_with(N3, detach(2), "pollux vm stop web");
     cluster.stop_web(STOP);
     cluster.accept(N3, detach(3));
-    assert_eq!((cluster.data().user, cluster.web().spec.disks.len()), (None, 0));
+    assert_eq!((cluster.data().attached_vm, cluster.web().spec.disks.len()), (None, 0));
     assert_volume(&cluster.refuse(N3, detach(4)), "is not attached to VM web");
 }
 
@@ -170,7 +170,7 @@ fn the_volume_to_boot_from_comes_first_and_stays() {
     let mut cluster = ClusterStateFixture::with_data();
     let ApplyOutcome::VolumeCreated(root) = cluster.accept(N1, create_volume("root", &[P1])) else { panic!("created") };
     cluster.accept(N1, Command::CreateVm { spec: boots_from("web", &[root]), home: N1, desired: STOP });
-    assert_eq!(cluster.state.volumes[&root].user, Some(WEB));
+    assert_eq!(cluster.state.volumes[&root].attached_vm, Some(WEB));
     let last = Command::Volume(VolumeCommand::DetachVolume { vm: WEB, volume: root, expect: Generation(1) });
     assert_volume(&cluster.refuse(N1, last), "boots from it");
 
@@ -241,7 +241,7 @@ fn the_firmwares_variables_stay_with_the_vm_and_outlive_it() {
     let vars = cluster.add_volume("web-firmware", &[P1]);
     let spec = boots_by_uefi("web", root, vars);
     cluster.accept(N1, Command::CreateVm { spec, home: N1, desired: STOP });
-    assert_eq!(cluster.state.volumes[&vars].user, Some(WEB));
+    assert_eq!(cluster.state.volumes[&vars].attached_vm, Some(WEB));
 
     let take = |volume| Command::Volume(VolumeCommand::DetachVolume { vm: WEB, volume, expect: Generation(1) });
     assert_volume(&cluster.refuse(N1, take(vars)), "released when web is deleted");
@@ -254,7 +254,7 @@ fn the_firmwares_variables_stay_with_the_vm_and_outlive_it() {
 
     cluster.stop_web(STOP);
     cluster.accept(N1, VmCommand::DeleteVm { vm: WEB });
-    assert_eq!(cluster.state.volumes[&vars].user, None);
+    assert_eq!(cluster.state.volumes[&vars].attached_vm, None);
 }
 
 #[test]
@@ -282,8 +282,8 @@ fn volume_belongs_to_one_vm() {
     assert_eq!(cluster.refuse(N1, db(&[VolumeId(9)])), Refusal::NoSuchVolume("volume-9".to_string()));
 
     cluster.accept(N1, VmCommand::DeleteVm { vm: WEB });
-    assert_eq!((cluster.data().user, cluster.data().generation), (None, Generation(2)), "it outlives its VM");
-    assert_eq!(cluster.accept(N1, db(&[DATA])), ApplyOutcome::Created(VmId(2)));
+    assert_eq!((cluster.data().attached_vm, cluster.data().generation), (None, Generation(2)), "it outlives its VM");
+    assert_eq!(cluster.accept(N1, db(&[DATA])), ApplyOutcome::VmCreated(VmId(2)));
 }
 
 #[test]
@@ -293,7 +293,7 @@ fn deletion_needs_detached_volume_and_current_generation() {
     assert_volume(&cluster.refuse(N1, delete(1)), "it is attached to VM web");
     let late = cluster.proposal(N1, delete(0));
     cluster.accept(N1, detach(1));
-    assert!(matches!(cluster.apply(&late).outcome, ApplyOutcome::Refused(Refusal::VolumeGeneration { .. })));
+    assert!(matches!(cluster.apply(&late).outcome, ApplyOutcome::Refused(Refusal::StaleVolumeGeneration { .. })));
     assert_eq!(cluster.accept(N1, delete(2)), ApplyOutcome::Done);
     assert_eq!(cluster.last_event(), "volume data was deleted");
 
@@ -333,9 +333,9 @@ fn a_volume_grows_while_nobody_writes() {
 #[test]
 fn storage_migration_has_no_downtime_report() {
     let mut cluster = ClusterStateFixture::with_web_writing();
-    let silence = Command::HeardAgain { op: OpId([1; 16]), silence_ms: 5 };
+    let silence = Command::RecordDowntime { op: OpId([1; 16]), network_downtime_ms: 5 };
     assert!(matches!(cluster.refuse(N1, silence), Refusal::NoSuchOperation(_)));
     let op = cluster.begin(N1, migrate_data(P3, 1));
-    let silence = Command::HeardAgain { op, silence_ms: 5 };
+    let silence = Command::RecordDowntime { op, network_downtime_ms: 5 };
     cluster.refuse_with(N1, silence, "only a VM migration has a downtime");
 }

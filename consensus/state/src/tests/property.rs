@@ -209,7 +209,7 @@ impl StateMachineProptestDriver {
     }
 
     fn proposal(&self, action: &RandomProposal) -> Proposal {
-        let (by, command) = match action.kind {
+        let (proposer, command) = match action.kind {
             ..VMS_END => self.vm_command(action),
             VMS_END..PAIRS_START => self.disk_command(action),
             PAIRS_START..FAULTS_START => self.pair_command(action),
@@ -221,7 +221,15 @@ impl StateMachineProptestDriver {
         };
         let id = op_id(1_000_000 + self.past.len() as u64);
         let user = (action.variant % 16 == 15).then(|| format!("user{}", action.vm));
-        Proposal { user, scope: None, trigger: None, id, by, at: NOON + u64::from(action.variant), command }
+        Proposal {
+            user,
+            scope: None,
+            automatic_reason: None,
+            id,
+            proposer,
+            at: NOON + u64::from(action.variant),
+            command,
+        }
     }
 
     fn healing_command(&self, action: &RandomProposal) -> (NodeId, Command) {
@@ -230,7 +238,7 @@ impl StateMachineProptestDriver {
         let odd = action.one_in(8);
         let known = self.state.volumes.values().next();
         let volume = known.map_or(DATA, |it| it.id);
-        let version = known.map_or(0, |it| it.version).saturating_add_signed(action.skew);
+        let version = known.map_or(0, |it| it.set_version).saturating_add_signed(action.skew);
         let replicas = || known.into_iter().flat_map(|it| it.replicas.keys().copied());
         let running = self.state.operations.values().find(|it| it.ended.is_none());
         let op = running.map_or_else(|| self.some_operation(action), |it| it.id);
@@ -295,12 +303,12 @@ impl StateMachineProptestDriver {
     fn shutdown_command(&self, by: NodeId, action: &RandomProposal) -> Command {
         if let Some(shutdown) = &self.state.shutdowns.cluster {
             let priority = action.one_in(3).then_some(VmPlacementPriority::Normal);
-            return Command::ResumeVms { after: shutdown.id, priority };
+            return Command::ResumeVms { expected_phase_id: shutdown.id, priority };
         }
         let incarnation = self.incarnation(by, action);
         match action.node % 3 {
             0 => Command::AnnounceExit { incarnation },
-            1 => Command::EndQuorum { incarnation },
+            1 => Command::AnnounceQuorumEnd { incarnation },
             _ => Command::ShutDownCluster {},
         }
     }
@@ -332,7 +340,7 @@ impl StateMachineProptestDriver {
     }
 
     fn vm_command(&self, action: &RandomProposal) -> (NodeId, Command) {
-        let vm = VmId(action.vm.min(self.state.last_vm.0 + 1));
+        let vm = VmId(action.vm.min(self.state.last_vm_id.0 + 1));
         let known = self.state.vms.get(&vm);
         let node = NodeId(action.node);
         let expect = Generation(known.map_or(0, |vm| vm.generation.0).saturating_add_signed(action.generation));
@@ -353,19 +361,29 @@ impl StateMachineProptestDriver {
         let incarnation = self.incarnation(by, action);
         let command: Command = match action.kind {
             0..=2 => VmCommand::Claim { vm, expect, incarnation }.into(),
-            3 | 4 if action.variant % 8 == 7 => VmCommand::Hung { vm, expect, incarnation }.into(),
+            3 | 4 if action.variant % 8 == 7 => VmCommand::ReportHang { vm, expect, incarnation }.into(),
             3 | 4 => VmCommand::Release { vm, expect, incarnation, cause: cause(action.variant) }.into(),
             5 | 6 => {
                 let blackout_ms_max = if action.variant == 0 { 0 } else { 300 };
-                let along = if action.one_in(3) { self.accompanying_volumes(vm, node, action) } else { vec![] };
-                VmCommand::BeginMove { vm, expect, to: node, options: migration_options(blackout_ms_max), along }.into()
+                let migrating_volumes =
+                    if action.one_in(3) { self.accompanying_volumes(vm, node, action) } else { vec![] };
+                VmCommand::BeginMigration {
+                    vm,
+                    expect,
+                    to: node,
+                    options: migration_options(blackout_ms_max),
+                    migrating_volumes,
+                }
+                .into()
             }
             7 | 8 => VmCommand::Switchover { vm, op, expect, incarnation }.into(),
-            9 | 10 => VmCommand::Arrived { vm, op, expect, report: report() }.into(),
-            11 => VmCommand::GiveBack { vm, op, expect, reason: "no".to_string() }.into(),
-            12 => VmCommand::AbortMove { vm, op, expect, reason: "no".to_string() }.into(),
+            9 | 10 => VmCommand::CompleteMigration { vm, op, expect, report: report() }.into(),
+            11 => VmCommand::HandBack { vm, op, expect, reason: "no".to_string() }.into(),
+            12 => VmCommand::AbortMigration { vm, op, expect, reason: "no".to_string() }.into(),
             13 => VmCommand::TakeBack { vm, expect, operator: "carol".to_string() }.into(),
-            14 if action.one_in(3) => Command::HeardAgain { op: self.some_operation(action), silence_ms: 100 },
+            14 if action.one_in(3) => {
+                Command::RecordDowntime { op: self.some_operation(action), network_downtime_ms: 100 }
+            }
             14 => Command::Cancel { op },
             15 => start_upgraded(by, incarnation),
             16 => {
@@ -385,7 +403,7 @@ impl StateMachineProptestDriver {
                 VmCommand::SetDesired { vm, desired: desired(action.variant), home }.into()
             }
             18 => VmCommand::DeleteVm { vm }.into(),
-            19 | 23 => VmCommand::ReleaseLost { vm, expect, operator: "carol".to_string() }.into(),
+            19 | 23 => VmCommand::ReleaseFromLostHost { vm, expect, operator: "carol".to_string() }.into(),
             20 if action.one_in(2) => {
                 let arrived = self.state.operations.values().find_map(|operation| {
                     operation
@@ -395,12 +413,12 @@ impl StateMachineProptestDriver {
                         .map(|(_, to)| (to, operation.id))
                 });
                 let (to, op) = arrived.unwrap_or((by, op));
-                return (action.proposer.map_or(to, NodeId), Command::HeardAgain { op, silence_ms: 100 });
+                return (action.proposer.map_or(to, NodeId), Command::RecordDowntime { op, network_downtime_ms: 100 });
             }
             20 => {
-                let after = self.incarnation(node, action);
-                let heir = NodeId(1 + (action.node + u64::from(action.variant)) % 4);
-                Command::RemoveNode { node, after, heir, lost: action.one_in(3) }
+                let expected_incarnation = self.incarnation(node, action);
+                let new_home = NodeId(1 + (action.node + u64::from(action.variant)) % 4);
+                Command::RemoveNode { node, expected_incarnation, new_home, lost: action.one_in(3) }
             }
             _ => match action.variant % 3 {
                 0 => bootstrap(),
@@ -441,14 +459,14 @@ impl StateMachineProptestDriver {
         if let Some(step) = next {
             return step;
         }
-        let volume = VolumeId(action.vm.min(self.state.last_volume.0 + 1));
+        let volume = VolumeId(action.vm.min(self.state.last_volume_id.0 + 1));
         let known = self.state.volumes.get(&volume);
         let node = NodeId(action.node);
         let pool = PoolId(action.node);
         let pick = |of: Vec<ReplicaId>| of.get(usize::from(action.variant) % of.len().max(1)).copied();
         let any = known.and_then(|it| pick(it.replicas.keys().copied().collect())).unwrap_or(ReplicaId(99));
         let outside =
-            known.and_then(|it| pick(it.replicas.keys().copied().filter(|id| !it.set.contains(id)).collect()));
+            known.and_then(|it| pick(it.replicas.keys().copied().filter(|id| !it.in_sync.contains(id)).collect()));
         let unmade =
             known.and_then(|it| it.replicas.iter().find(|(_, replica)| !replica.is_created)).map(|(id, _)| *id);
         let replica = match action.kind {
@@ -457,12 +475,12 @@ impl StateMachineProptestDriver {
             _ => any,
         };
         let expect = Generation(known.map_or(0, |it| it.generation.0).saturating_add_signed(action.generation));
-        let version = known.map_or(0, |it| it.version).saturating_add_signed(action.skew);
-        let op = known.and_then(|it| it.moving).map_or_else(|| self.some_operation(action), |moving| moving.op);
-        let user = known.and_then(|it| it.user).filter(|_| action.kind == 41);
+        let version = known.map_or(0, |it| it.set_version).saturating_add_signed(action.skew);
+        let op = known.and_then(|it| it.migration).map_or_else(|| self.some_operation(action), |moving| moving.op);
+        let user = known.and_then(|it| it.attached_vm).filter(|_| action.kind == 41);
         let vm = user.unwrap_or(VmId(1 + u64::from(action.variant % 3)));
         let writer = known.and_then(|it| self.state.writer(it)).map(|writer| writer.node);
-        let holder = known.and_then(|it| it.holder).map(|held| held.owner.node);
+        let holder = known.and_then(|it| it.hold).map(|held| held.owner.node);
         let entitled = match action.kind {
             29..=32 => known.and_then(|it| self.state.node_of_replica(it, replica)),
             35..=39 | 46 | 47 => writer,
@@ -481,7 +499,7 @@ impl StateMachineProptestDriver {
             39 if action.one_in(3) => Command::RewindVolumes { replicas: [(volume, expect, replica)].into() },
             28 if action.one_in(2) => VolumeCommand::RenameVolume { volume, name: name.into() }.into(),
             28 | 33 | 34 if action.variant % 4 == 1 => {
-                VolumeCommand::AcceptReplica { volume, replica, expect, version, operator: "ada".into() }.into()
+                VolumeCommand::ForceStaleReplica { volume, replica, expect, version, operator: "ada".into() }.into()
             }
             28 => VolumeCommand::GrowVolume { volume, size: (9 + u64::from(action.variant)) * GIB }.into(),
             29..=31 => VolumeCommand::ReplicaMade { volume, replica }.into(),
@@ -498,18 +516,23 @@ impl StateMachineProptestDriver {
             42 | 43 => {
                 VolumeCommand::HoldVolume { volume, expect, incarnation, purpose: purpose(action.variant) }.into()
             }
-            44 => VolumeCommand::DropVolume { volume, expect, done: !action.one_in(4) }.into(),
-            45 | ADVANCE_START.. => {
-                VolumeCommand::BeginVolumeMove { volume, from: replica, pool, keep_ms: 1_000, version, bandwidth: None }
-                    .into()
+            44 => VolumeCommand::ReleaseHold { volume, expect, done: !action.one_in(4) }.into(),
+            45 | ADVANCE_START.. => VolumeCommand::BeginStorageMigration {
+                volume,
+                from: replica,
+                pool,
+                retention_ms: 1_000,
+                version,
+                bandwidth: None,
             }
+            .into(),
             46 | 47 => {
                 let equal = ReplicaDigestComparison::Equal(copy_report());
                 let different = ReplicaDigestComparison::Different("4 KiB at 0".to_string());
                 let comparison = if action.one_in(4) { different } else { equal };
-                VolumeCommand::Compared { volume, op, generation: expect, version, comparison }.into()
+                VolumeCommand::RecordComparison { volume, op, generation: expect, version, comparison }.into()
             }
-            48 => VolumeCommand::EndVolumeMove { volume, op, version }.into(),
+            48 => VolumeCommand::EndStorageMigration { volume, op, version }.into(),
             _ if action.one_in(2) => Command::Cancel { op },
             // Stops a VM, so that its volume becomes idle.
             _ => VmCommand::SetDesired { vm, desired: STOP, home: None }.into(),
@@ -525,12 +548,13 @@ impl StateMachineProptestDriver {
         };
         let expect = Generation(vm.generation.0.saturating_add_signed(action.generation));
         let skew = |node| self.incarnation(node, action);
-        let protect = |protection| VmCommand::Protect { vm: vm.id, protection, policy: LockstepPolicy::default() };
+        let protect =
+            |protection| VmCommand::SetProtection { vm: vm.id, protection, policy: LockstepPolicy::default() };
         let id = vm.id;
         let by = |entitled: NodeId| action.proposer.map_or(entitled, NodeId);
         let op = vm.pair.as_ref().map_or_else(|| self.some_operation(action), |pair| pair.op);
         let secondary = vm.pair.as_ref().map_or(node, |pair| pair.secondary.node);
-        let protects = vm.pair.as_ref().is_some_and(|pair| pair.protects);
+        let protects = vm.pair.as_ref().is_some_and(|pair| pair.is_protecting);
         let owner = vm.location();
         let reason = || "no answer".to_string();
         if action.kind == FAULTS_START - 1 {
@@ -539,10 +563,12 @@ impl StateMachineProptestDriver {
             let command = match action.variant % 3 {
                 0 => {
                     let paused_until = if odd { u64::MAX } else { NOON };
-                    Command::SetHealing { healing: HaRestartOverrides { paused_until, despite_storm_until: 0 } }
+                    Command::SetHaOverrides { overrides: HaRestartOverrides { paused_until, despite_storm_until: 0 } }
                 }
-                1 if action.variant % 4 == 1 => Command::Observed { what: NodeOrQuorumChange::Down(node) },
-                1 if action.variant % 4 == 3 => Command::Observed { what: NodeOrQuorumChange::Up(NodeId(node.0 + 1)) },
+                1 if action.variant % 4 == 1 => Command::RecordAvailability { what: NodeOrQuorumChange::Down(node) },
+                1 if action.variant % 4 == 3 => {
+                    Command::RecordAvailability { what: NodeOrQuorumChange::Up(NodeId(node.0 + 1)) }
+                }
                 1 => Command::LabelNode { node, labels: [if odd { "" } else { "ssd" }.to_string()].into() },
                 _ => {
                     let request = DrainSpec { reason: reason(), ..DrainSpec::default() };
@@ -552,41 +578,47 @@ impl StateMachineProptestDriver {
             return (by(node), command);
         }
         if self.state.failovers.outages.contains_key(&id) && action.variant % 4 == 3 {
-            return (by(owner), VmCommand::Survived { vm: id, parts: outage_parts() }.into());
+            return (by(owner), VmCommand::EndOutage { vm: id, breakdown: outage_parts() }.into());
         }
         // A takeover fails, and the former owner resumes.
-        if let Some(taken) = vm.taken.filter(|_| action.variant % 4 == 1) {
-            let former = taken.from.node;
+        if let Some(taken) = vm.takeover.filter(|_| action.variant % 4 == 1) {
+            let former = taken.previous_owner.node;
             let op = taken.op;
-            if taken.in_vain {
+            if taken.guest_never_ran {
                 let incarnation = skew(by(former));
-                return (by(former), VmCommand::Continue { vm: id, expect, incarnation }.into());
+                return (by(former), VmCommand::ResumeKeptGuest { vm: id, expect, incarnation }.into());
             }
-            return (by(owner), VmCommand::GiveBack { vm: id, op, expect, reason: reason() }.into());
+            return (by(owner), VmCommand::HandBack { vm: id, op, expect, reason: reason() }.into());
         }
         // A daemon resumes a kept guest, mostly after an actual restart.
         let was = vm.phase.owner().map(|owner| owner.incarnation);
         let restarted = was.is_some_and(|was| self.state.nodes.get(&owner).is_some_and(|node| node.incarnation > was));
         if action.kind >= PAIRS_START && (restarted || action.one_in(16)) && action.one_in(2) {
             let incarnation = skew(by(owner));
-            return (by(owner), VmCommand::Continue { vm: id, expect, incarnation }.into());
+            return (by(owner), VmCommand::ResumeKeptGuest { vm: id, expect, incarnation }.into());
         }
         if action.kind >= RESTARTS_START {
             let command = match action.kind - RESTARTS_START {
                 _ if vm.protection == Protection::None => protect(Protection::Restart),
-                0 | 1 if !vm.leased || vm.taken.is_some() => {
-                    VmCommand::Leased { vm: id, expect, incarnation: skew(by(owner)) }
+                0 | 1 if !vm.committed_to_lease || vm.takeover.is_some() => {
+                    VmCommand::CommitToLease { vm: id, expect, incarnation: skew(by(owner)) }
                 }
-                0 => VmCommand::Place {
+                0 => VmCommand::SetAffinity {
                     vm: id,
                     placement: AffinityRules { nodes: [node].into(), ..AffinityRules::default() },
                 },
                 _ => {
                     let term = u64::from(action.one_in(8));
-                    VmCommand::Restart { vm: id, expect, to: node, term, silence: MeasuredHaRestartDelays::default() }
+                    VmCommand::RestartElsewhere {
+                        vm: id,
+                        expect,
+                        to: node,
+                        term,
+                        delays: MeasuredHaRestartDelays::default(),
+                    }
                 }
             };
-            return (by(if matches!(command, VmCommand::Leased { .. }) { owner } else { node }), command.into());
+            return (by(if matches!(command, VmCommand::CommitToLease { .. }) { owner } else { node }), command.into());
         }
         let (entitled, command) = match (action.kind - PAIRS_START, vm.phase.owner()) {
             (_, None) if action.one_in(2) => {
@@ -595,9 +627,9 @@ impl StateMachineProptestDriver {
             (kind, _) if vm.successor.is_some() && !action.one_in(3) => {
                 let (op, to) = vm.successor.map_or((op, node), |successor| (successor.op, successor.to.node));
                 match kind {
-                    0 => (to, VmCommand::CallOff { vm: id, op, expect, reason: reason() }),
-                    1 | 2 => (owner, VmCommand::Arrived { vm: id, op, expect, report: report() }),
-                    _ => (owner, VmCommand::Regroup { vm: id, op, expect }),
+                    0 => (to, VmCommand::AbortSuccession { vm: id, op, expect, reason: reason() }),
+                    1 | 2 => (owner, VmCommand::CompleteMigration { vm: id, op, expect, report: report() }),
+                    _ => (owner, VmCommand::PromoteSuccessor { vm: id, op, expect }),
                 }
             }
             (3, _) if protects => (node, VmCommand::BeginPair { vm: id, expect, to: node }),
@@ -612,7 +644,7 @@ impl StateMachineProptestDriver {
             _ if vm.protection == Protection::None => (node, protect(Protection::Lockstep)),
             (2, _) => (node, VmCommand::BeginPair { vm: id, expect, to: node }),
             _ if vm.pair.is_none() => (node, VmCommand::BeginPair { vm: id, expect, to: node }),
-            (3 | 4, _) if !protects => (owner, VmCommand::Paired { vm: id, op, expect }),
+            (3 | 4, _) if !protects => (owner, VmCommand::ActivatePair { vm: id, op, expect }),
             _ => {
                 let incarnation = skew(by(secondary));
                 (secondary, VmCommand::TakeOver { vm: id, op, expect, incarnation, reason: reason() })
@@ -623,12 +655,12 @@ impl StateMachineProptestDriver {
 
     /// The volumes of `vm`, to whichever pool is on `to`.
     fn accompanying_volumes(&self, vm: VmId, to: NodeId, action: &RandomProposal) -> Vec<VolumeMigratingWithVm> {
-        let of_vm = self.state.volumes.values().filter(|it| it.user == Some(vm));
+        let of_vm = self.state.volumes.values().filter(|it| it.attached_vm == Some(vm));
         let one = |it: &Volume| {
             let free = |pool: &&Pool| pool.node == to && it.replicas.values().all(|replica| replica.pool != pool.id);
             let pool = self.state.pools.values().find(free)?.id;
             let from = *it.replicas.keys().next()?;
-            let version = it.version.saturating_add_signed(action.skew);
+            let version = it.set_version.saturating_add_signed(action.skew);
             Some(VolumeMigratingWithVm { volume: it.id, from, pool, version })
         };
         of_vm.filter_map(one).collect()
@@ -636,11 +668,11 @@ impl StateMachineProptestDriver {
 
     /// The next command of a storage migration in progress.
     fn advance_migration(&self, action: &RandomProposal) -> Option<(NodeId, Command)> {
-        let volume = self.state.volumes.values().find(|it| it.moving.is_some())?;
+        let volume = self.state.volumes.values().find(|it| it.migration.is_some())?;
         let id = volume.id;
-        let moving = volume.moving?;
+        let moving = volume.migration?;
         let generation = volume.generation;
-        let version = volume.version;
+        let version = volume.set_version;
         let op = moving.op;
         let replica = moving.to;
         let by = NodeId(action.node);
@@ -648,17 +680,17 @@ impl StateMachineProptestDriver {
             let node = self.state.node_of_replica(volume, replica)?;
             return Some((node, VolumeCommand::ReplicaMade { volume: id, replica }.into()));
         }
-        let vm = self.state.operations.get(&op).filter(|operation| !operation.is_done());
+        let vm = self.state.operations.get(&op).filter(|operation| !operation.has_succeeded());
         let vm = vm.and_then(|operation| self.state.vms.get(&operation.kind.vm_migration()?.0));
         if let (Some(vm), Some((op, _, to))) = (vm, vm.and_then(|vm| vm.phase.migration())) {
             let (vm, expect, incarnation) = (vm.id, vm.generation, to.incarnation);
             let switched = self.state.vms[&vm].has_switched_over(op);
-            let arrived = VmCommand::Arrived { vm, op, expect, report: report() };
+            let arrived = VmCommand::CompleteMigration { vm, op, expect, report: report() };
             let command = if switched { arrived } else { VmCommand::Switchover { vm, op, expect, incarnation } };
             return Some((to.node, command.into()));
         }
-        if moving.kept.is_some() {
-            return Some((by, VolumeCommand::EndVolumeMove { volume: id, op, version }.into()));
+        if moving.verified.is_some() {
+            return Some((by, VolumeCommand::EndStorageMigration { volume: id, op, version }.into()));
         }
         let Some(writer) = self.state.writer(volume) else {
             let incarnation = self.state.nodes.get(&by)?.incarnation;
@@ -667,8 +699,8 @@ impl StateMachineProptestDriver {
             return Some((by, hold.into()));
         };
         let comparison = ReplicaDigestComparison::Equal(copy_report());
-        let command = if volume.set.contains(&replica) {
-            VolumeCommand::Compared { volume: id, op, generation, version, comparison }.into()
+        let command = if volume.in_sync.contains(&replica) {
+            VolumeCommand::RecordComparison { volume: id, op, generation, version, comparison }.into()
         } else {
             VolumeCommand::JoinSet { volume: id, replica, generation, version }.into()
         };
@@ -678,7 +710,7 @@ impl StateMachineProptestDriver {
     /// Plugs or unplugs a device of a running VM.
     fn hotplug_command(&self, action: &RandomProposal) -> Option<(NodeId, Command)> {
         let (vm, owner) = self.state.vms.values().find_map(|vm| Some((vm, vm.phase.owner()?)))?;
-        let free = |volume: &&Volume| volume.user.is_none() && volume.pending_replicas().next().is_none();
+        let free = |volume: &&Volume| volume.attached_vm.is_none() && volume.pending_replicas().next().is_none();
         let free = self.state.volumes.values().find(free).map_or(VolumeId(action.vm), |volume| volume.id);
         let disks = vm.spec.disks.last();
         let nics = vm.spec.nics.last();
@@ -710,15 +742,15 @@ impl StateMachineProptestDriver {
         }
         // One that has fallen behind, mostly.
         let behind = self.state.volumes.values().find_map(|it| {
-            let left = it.replicas.iter().find(|(id, replica)| !it.set.contains(id) && !replica.filling)?;
+            let left = it.replicas.iter().find(|(id, replica)| !it.in_sync.contains(id) && !replica.is_filling)?;
             Some((it, *left.0))
         });
         if let Some((it, replica)) = behind.filter(|_| action.one_in(3)) {
             let volume = it.id;
             let expect = it.generation;
-            let version = it.version;
+            let version = it.set_version;
             let operator = "ada".into();
-            return Some((by, VolumeCommand::AcceptReplica { volume, replica, expect, version, operator }.into()));
+            return Some((by, VolumeCommand::ForceStaleReplica { volume, replica, expect, version, operator }.into()));
         }
         let Some((snapshot, it)) = self.state.volumes.values().find_map(|it| Some((it, it.snapshot.as_ref()?))) else {
             let volume = self.state.volumes.values().find(|it| it.pending_replicas().next().is_none())?;
@@ -729,7 +761,7 @@ impl StateMachineProptestDriver {
                 let purpose = VolumeHoldPurpose::Snapshot;
                 return Some((by, VolumeCommand::HoldVolume { volume: id, expect, incarnation, purpose }.into()));
             };
-            let sources = if odd { [ReplicaId(99)].into() } else { volume.set.clone() };
+            let sources = if odd { [ReplicaId(99)].into() } else { volume.in_sync.clone() };
             let take = VolumeCommand::Snapshot { volume: id, expect, label: "monday".into(), sources, moment: NOON };
             return Some((action.proposer.map_or(writer.node, NodeId), take.into()));
         };
@@ -740,17 +772,19 @@ impl StateMachineProptestDriver {
             return Some((node, VolumeCommand::ReplicaMade { volume, replica }.into()));
         }
         let command = match action.variant % 4 {
-            _ if !it.whole && !odd => VolumeCommand::KeepSnapshot { volume, made: snapshot.set.clone() }.into(),
+            _ if !it.is_finished && !odd => {
+                VolumeCommand::FinishSnapshot { volume, created_replicas: snapshot.in_sync.clone() }.into()
+            }
             0 => {
                 let name = ["copy", "data"][usize::from(odd)].into();
-                let sources = snapshot.set.clone();
+                let sources = snapshot.in_sync.clone();
                 VolumeCommand::CloneVolume { volume, name, sources }.into()
             }
             _ => {
-                let of = self.state.volumes.get(&it.of)?;
+                let of = self.state.volumes.get(&it.source_volume)?;
                 let expect = of.generation;
-                let sources = snapshot.set.clone();
-                let back = VolumeRollback { volume: of.id, expect, version: of.version, to: volume, sources };
+                let sources = snapshot.in_sync.clone();
+                let back = VolumeRollback { volume: of.id, expect, version: of.set_version, snapshot: volume, sources };
                 Command::RollBack { volumes: vec![back] }
             }
         };
@@ -779,14 +813,14 @@ fn user_command(action: &RandomProposal) -> (NodeId, Command) {
         1 => AccessCommand::SetRole { name, role, scope: Some(super::access::scope(&["shop"], &[]).into()) },
         2 => AccessCommand::SetKey { name, key },
         3 => AccessCommand::RemoveUser { name },
-        _ => AccessCommand::OfferAuthority { certificate: key.into() },
+        _ => AccessCommand::OfferCaCertificate { certificate: key.into() },
     };
     (NodeId(action.proposer.unwrap_or(action.node)), command.into())
 }
 
 fn cause(variant: u8) -> VmStopCause {
     match variant % 6 {
-        0 => VmStopCause::New,
+        0 => VmStopCause::NeverStarted,
         1 => VmStopCause::GuestPowerOff,
         2 => VmStopCause::Operator,
         3 => VmStopCause::DaemonEnded,

@@ -23,15 +23,15 @@ fn recovery_keeps_the_survivors_state() {
     after.check().expect("it is a state like any other");
 
     assert_eq!(after.cluster, Some(ClusterId([9; 16])));
-    assert_eq!(after.former.first().map(|former| former.cluster), before.cluster, "the mark on its pools");
-    let keys = [N1, N2, N3].map(|node| after.nodes[&node].key);
-    assert_eq!(keys, [before.nodes[&N1].key, [2; 32], [3; 32]]);
-    assert_eq!([N1, N2, N3].map(|node| after.nodes[&node].authority), [false, true, false]);
+    assert_eq!(after.former_clusters.first().map(|former| former.cluster), before.cluster, "the mark on its pools");
+    let keys = [N1, N2, N3].map(|node| after.nodes[&node].key_hash);
+    assert_eq!(keys, [before.nodes[&N1].key_hash, [2; 32], [3; 32]]);
+    assert_eq!([N1, N2, N3].map(|node| after.nodes[&node].holds_ca_key), [false, true, false]);
     assert!(after.tokens.is_empty() && !before.tokens.is_empty(), "nobody joins by the lost cluster's CA");
     assert_eq!(after.vms, before.vms, "nothing is decided about VMs");
     // A writer known only to the lost nodes would have had the next generation.
     assert!(after.volumes[&DATA].generation > before.volumes[&DATA].generation.next());
-    assert!(after.volumes[&DATA].version > before.volumes[&DATA].version + 1);
+    assert!(after.volumes[&DATA].set_version > before.volumes[&DATA].set_version + 1);
     assert!(
         after.events.back().is_some_and(|event| event.text.starts_with("ada recovered the survivors as a new cluster"))
     );
@@ -39,8 +39,8 @@ fn recovery_keeps_the_survivors_state() {
     // VMs of a lost owner are released as after any host failure.
     cluster.state = after;
     let expect = Generation(1);
-    let released = cluster.accept(N2, VmCommand::ReleaseLost { vm: WEB, expect, operator: "ada".to_string() });
-    assert_eq!(released, ApplyOutcome::Owned(expect.next()));
+    let released = cluster.accept(N2, VmCommand::ReleaseFromLostHost { vm: WEB, expect, operator: "ada".to_string() });
+    assert_eq!(released, ApplyOutcome::NewGeneration(expect.next()));
     cluster.accept(N2, VmCommand::SetDesired { vm: WEB, desired: DesiredVmState::Running, home: Some(N2) });
     cluster.accept(N2, VmCommand::Claim { vm: WEB, expect: expect.next(), incarnation: FIRST_RUN });
 }

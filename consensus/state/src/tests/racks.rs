@@ -26,11 +26,11 @@ fn a_secondary_leaves_the_owners_rack_unless_a_user_chose_it() {
     let same_rack = Some(crate::ReplaceSecondaryReason::SameRack);
     for (racks, reason) in [(["a", "b", "b"], None), (["a", "a", "a"], None), (["a", "a", "b"], same_rack)] {
         set_racks(&mut cluster, racks);
-        assert_eq!(cluster.state.replace_reason(cluster.web()), reason, "{racks:?}");
+        assert_eq!(cluster.state.reason_to_replace_secondary(cluster.web()), reason, "{racks:?}");
     }
     let policy = LockstepPolicy { preferred_secondary: Some(N2), ..LockstepPolicy::default() };
-    cluster.accept(N3, VmCommand::Protect { vm: WEB, protection: Protection::Lockstep, policy });
-    assert_eq!(cluster.state.replace_reason(cluster.web()), None);
+    cluster.accept(N3, VmCommand::SetProtection { vm: WEB, protection: Protection::Lockstep, policy });
+    assert_eq!(cluster.state.reason_to_replace_secondary(cluster.web()), None);
 }
 
 #[test]

@@ -7,8 +7,9 @@ use crate::{event::Notice, outage_event_dedup::NodeOrQuorumChange, settings::REB
 fn rebuilding() -> (ClusterStateFixture, OpId) {
     let mut cluster = upgraded(ClusterStateFixture::with_web_writing());
     cluster.accept(N1, leave(R2, 2, 1));
-    let proposal = Proposal { trigger: Some("n2 is down".into()), ..cluster.proposal(N1, rebuild(Some(R2), 2)) };
-    assert_eq!(cluster.apply(&proposal).outcome, ApplyOutcome::Accepted(proposal.id));
+    let proposal =
+        Proposal { automatic_reason: Some("n2 is down".into()), ..cluster.proposal(N1, rebuild(Some(R2), 2)) };
+    assert_eq!(cluster.apply(&proposal).outcome, ApplyOutcome::OperationAccepted(proposal.id));
     cluster.assert_event("rebuilding a replica of volume data in n3:fast, because n2 is down");
     cluster.accept(N3, replica_created(R3));
     (cluster, proposal.id)
@@ -19,7 +20,7 @@ fn replicas(cluster: &ClusterStateFixture) -> (Vec<ReplicaId>, usize) {
 }
 
 fn remove_lost(node: NodeId) -> Command {
-    Command::RemoveNode { node, after: FIRST_RUN, heir: N1, lost: true }
+    Command::RemoveNode { node, expected_incarnation: FIRST_RUN, new_home: N1, lost: true }
 }
 
 #[test]
@@ -86,7 +87,7 @@ fn removing_lost_nodes_keeps_the_wanted_count() {
     assert_eq!(replicas(&cluster), (vec![R1], 2));
     assert_failed(&cluster, op, &["removed"]);
 
-    let version = cluster.data().version;
+    let version = cluster.data().set_version;
     cluster.accept(N1, VolumeCommand::SetReplicaCount { volume: DATA, pools: BTreeSet::new(), version });
     assert_eq!(replicas(&cluster), (vec![R1], 1));
 }
@@ -114,7 +115,7 @@ fn another_node_maintains_an_idle_volume_whose_holder_is_down() {
     cluster.accept(N1, hold(0, 1, VolumeHoldPurpose::Copy));
     cluster.refuse(N2, hold(1, 1, VolumeHoldPurpose::Copy));
     assert_eq!(cluster.state.idle_volume_maintainer(cluster.data()), Some(N1));
-    cluster.accept(N3, Command::Observed { what: NodeOrQuorumChange::Down(N1) });
+    cluster.accept(N3, Command::RecordAvailability { what: NodeOrQuorumChange::Down(N1) });
     assert_eq!(cluster.state.idle_volume_maintainer(cluster.data()), Some(N2));
     cluster.accept(N2, hold(1, 1, VolumeHoldPurpose::Copy));
 }
@@ -137,9 +138,9 @@ fn only_new_clusters_rebuild_by_default() {
 #[test]
 fn drain_with_replicas_ends_when_the_pools_are_empty() {
     let mut cluster = upgraded(ClusterStateFixture::with_data());
-    let drain = Some(DrainSpec { replicas: true, ..DrainSpec::default() });
+    let drain = Some(DrainSpec { evacuates_replicas: true, ..DrainSpec::default() });
     let op = cluster.begin(N1, Command::DrainNode { node: N2, drain });
     assert_eq!(cluster.result(op), None);
     cluster.accept(N1, VolumeCommand::RemoveReplica { volume: DATA, replica: R2, version: 1 });
-    assert_eq!(cluster.result(op), Some(&OperationResult::Emptied));
+    assert_eq!(cluster.result(op), Some(&OperationResult::Drained));
 }

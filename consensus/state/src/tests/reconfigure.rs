@@ -39,12 +39,12 @@ fn running_vm_changes_when_it_stops() {
     cluster.accept(N2, switchover(op, 1, FIRST_RUN));
     cluster.accept(N2, arrived(op, 2));
     cluster.accept(N2, start_upgraded(N2, FIRST_RUN));
-    cluster.accept(N2, VmCommand::Continue { vm: WEB, expect: Generation(2), incarnation: Incarnation(2) });
+    cluster.accept(N2, VmCommand::ResumeKeptGuest { vm: WEB, expect: Generation(2), incarnation: Incarnation(2) });
     assert_eq!(cluster.web().spec.memory_mib, before.memory_mib);
 
     cluster.accept(N2, release(3, Incarnation(2), VmStopCause::Operator));
     let after = VmSpec { name: "www".into(), memory_mib: 1024, vcpus: 4, ..before };
-    assert_eq!((&cluster.web().spec, &cluster.web().next), (&after, &None));
+    assert_eq!((&cluster.web().spec, &cluster.web().next_spec), (&after, &None));
 }
 
 #[test]
@@ -53,7 +53,7 @@ fn pending_changes_apply_after_daemon_crash() {
     cluster.accept(N2, memory(1024));
     cluster.accept(N1, start_upgraded(N1, FIRST_RUN));
     cluster.accept(N1, claim(1, Incarnation(2)));
-    assert_eq!((cluster.web().spec.memory_mib, cluster.web().next.is_none()), (1024, true));
+    assert_eq!((cluster.web().spec.memory_mib, cluster.web().next_spec.is_none()), (1024, true));
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn reverted_change_leaves_nothing_pending() {
     let now = cluster.web().spec.memory_mib;
     cluster.accept(N2, memory(1024));
     cluster.accept(N2, memory(now));
-    assert_eq!(cluster.web().next, None);
+    assert_eq!(cluster.web().next_spec, None);
 }
 
 #[test]
@@ -84,10 +84,13 @@ fn volumes_are_exchanged_while_the_vm_is_stopped() {
     let disks = cluster.web().spec.disks.clone();
     let none = || change_web(VmSpecChange { disks: Some(vec![]), ..VmSpecChange::default() });
     cluster.accept(N1, none());
-    assert_eq!((cluster.state.volumes[&DATA].user, cluster.state.volumes[&DATA].generation), (None, generation.next()));
+    assert_eq!(
+        (cluster.state.volumes[&DATA].attached_vm, cluster.state.volumes[&DATA].generation),
+        (None, generation.next())
+    );
     let back = || change_web(VmSpecChange { disks: Some(disks.clone()), ..VmSpecChange::default() });
     cluster.accept(N1, back());
-    assert_eq!(cluster.state.volumes[&DATA].user, Some(WEB));
+    assert_eq!(cluster.state.volumes[&DATA].attached_vm, Some(WEB));
     let other = VmSpecChange { disks: Some(vec![AttachedDisk::firmware(DATA)]), ..VmSpecChange::default() };
     assert!(matches!(cluster.refuse(N1, change_web(other)), Refusal::Invalid { what, .. } if what == "firmware"));
 
@@ -104,7 +107,7 @@ fn a_restart_ends_one_run_and_begins_the_next() {
         cluster.accept(N3, reboot(false));
         assert_eq!(cluster.web().effective_desired(), STOP);
         cluster.accept(N1, release(generation, FIRST_RUN, cause));
-        assert_eq!((cluster.web().effective_desired(), cluster.web().reboot), (DesiredVmState::Running, None));
+        assert_eq!((cluster.web().effective_desired(), cluster.web().pending_reboot), (DesiredVmState::Running, None));
         cluster.accept(N1, claim(generation + 1, FIRST_RUN));
     }
 
@@ -141,9 +144,9 @@ fn priority_applies_immediately_and_watchdog_at_next_start() {
 #[test]
 fn only_the_owner_restarts_a_hung_guest() {
     let mut cluster = upgraded(ClusterStateFixture::with_web_running());
-    let hung = |expect, incarnation| VmCommand::Hung { vm: WEB, expect: Generation(expect), incarnation };
+    let hung = |expect, incarnation| VmCommand::ReportHang { vm: WEB, expect: Generation(expect), incarnation };
     assert!(matches!(cluster.refuse(N2, hung(1, FIRST_RUN)), Refusal::NotPermitted { .. }));
-    assert!(matches!(cluster.refuse(N1, hung(0, FIRST_RUN)), Refusal::Generation { .. }));
+    assert!(matches!(cluster.refuse(N1, hung(0, FIRST_RUN)), Refusal::StaleGeneration { .. }));
     assert!(matches!(cluster.refuse(N1, hung(1, Incarnation(2))), Refusal::StaleIncarnation { .. }));
 
     cluster.accept(N1, hung(1, FIRST_RUN));
@@ -185,7 +188,7 @@ fn conditional_change_is_atomic_and_detects_other_writers() {
         ..VmSpecChange::default()
     };
     assert_eq!(change_web(conditional.clone()).level(), 7);
-    assert!(matches!(cluster.refuse(N2, change_web(conditional.clone())), Refusal::NotYet { .. }));
+    assert!(matches!(cluster.refuse(N2, change_web(conditional.clone())), Refusal::LevelTooLow { .. }));
 
     let mut cluster = upgraded(cluster);
     let before = cluster.web().clone();
@@ -215,7 +218,10 @@ fn limits_change_while_the_vm_runs() {
     cluster.refuse_with(N1, limit(iops(3)), "give 10 to");
     cluster.accept(N1, limit(iops(500)));
     cluster.accept(N1, limit(weight));
-    assert_eq!((cluster.web().spec.limits(), &cluster.web().next), (VmLimits { iops: Some(500), ..weight }, &None));
+    assert_eq!(
+        (cluster.web().spec.limits(), &cluster.web().next_spec),
+        (VmLimits { iops: Some(500), ..weight }, &None)
+    );
     cluster.accept(N1, limit(iops(0)));
     assert_eq!(cluster.web().spec.limits(), weight);
 }

@@ -27,7 +27,7 @@ fn names_are_free_at_once() {
     cluster.accept(N1, volume("old"));
     assert!(matches!(cluster.refuse(N1, vm("web")), Refusal::NameTaken(_)));
     cluster.accept(N1, vm("old"));
-    assert_eq!((cluster.data().user, cluster.state.recycle_bin.is_empty()), (Some(WEB), true));
+    assert_eq!((cluster.data().attached_vm, cluster.state.recycle_bin.is_empty()), (Some(WEB), true));
 }
 
 #[test]

@@ -13,10 +13,10 @@ fn assert_not_the_writer(refusal: &Refusal, expected: &str) {
 fn replica_leaves_and_rejoins_the_set() {
     let mut cluster = ClusterStateFixture::with_web_writing();
     assert_eq!(cluster.set(), (2, 1, vec![R1, R2]));
-    assert_eq!(cluster.accept(N1, leave(R2, 2, 1)), ApplyOutcome::Set(2));
+    assert_eq!(cluster.accept(N1, leave(R2, 2, 1)), ApplyOutcome::NewSetVersion(2));
     let event = "the replica of volume data in n2:fast is not in sync any more: it does not answer";
     assert_eq!((cluster.set(), cluster.last_event()), ((2, 2, vec![R1]), event));
-    assert_eq!(cluster.accept(N1, join_set(R2, 2, 2)), ApplyOutcome::Set(3));
+    assert_eq!(cluster.accept(N1, join_set(R2, 2, 2)), ApplyOutcome::NewSetVersion(3));
     assert_eq!(cluster.set(), (2, 3, vec![R1, R2]));
     assert_eq!(cluster.last_event(), "the replica of volume data in n2:fast is in sync");
     assert_volume(&cluster.refuse(N1, join_set(R2, 2, 3)), "is in sync already");
@@ -26,11 +26,11 @@ fn replica_leaves_and_rejoins_the_set() {
 fn authority_is_always_in_the_set() {
     let mut cluster = ClusterStateFixture::with_web_writing();
     cluster.accept(N1, leave(R1, 2, 1));
-    assert_eq!(cluster.data().authority, R2);
+    assert_eq!(cluster.data().authoritative_replica, R2);
     cluster.accept(N1, join_set(R1, 2, 2));
-    assert_eq!(cluster.data().authority, R2, "the authority stays while it is in sync");
+    assert_eq!(cluster.data().authoritative_replica, R2, "the authority stays while it is in sync");
     cluster.accept(N1, leave(R2, 2, 3));
-    assert_eq!(cluster.data().authority, R1);
+    assert_eq!(cluster.data().authoritative_replica, R1);
 }
 
 #[test]
@@ -46,8 +46,8 @@ fn repeated_leave_voids_a_pending_join() {
     let mut cluster = ClusterStateFixture::with_web_writing();
     cluster.accept(N1, leave(R2, 2, 1));
     let unknown = cluster.proposal(N1, join_set(R2, 2, 2));
-    assert_eq!(cluster.accept(N1, leave(R2, 2, 2)), ApplyOutcome::Set(3));
-    let expected = Refusal::VolumeVersion { volume: "data".to_string(), expected: 2, current: 3 };
+    assert_eq!(cluster.accept(N1, leave(R2, 2, 2)), ApplyOutcome::NewSetVersion(3));
+    let expected = Refusal::StaleSetVersion { volume: "data".to_string(), expected: 2, current: 3 };
     assert_eq!(cluster.apply(&unknown).outcome, ApplyOutcome::Refused(expected));
     assert_eq!(cluster.set(), (2, 3, vec![R1]));
 }
@@ -56,8 +56,11 @@ fn repeated_leave_voids_a_pending_join() {
 fn only_the_current_writer_changes_the_set() {
     let mut cluster = ClusterStateFixture::with_web_writing();
     assert_not_the_writer(&cluster.refuse(N2, leave(R1, 2, 1)), "n1 is its writer");
-    assert!(matches!(cluster.refuse(N1, leave(R2, 1, 1)), Refusal::VolumeGeneration { .. }), "before it was started");
-    assert!(matches!(cluster.refuse(N1, leave(R2, 2, 0)), Refusal::VolumeVersion { .. }));
+    assert!(
+        matches!(cluster.refuse(N1, leave(R2, 1, 1)), Refusal::StaleVolumeGeneration { .. }),
+        "before it was started"
+    );
+    assert!(matches!(cluster.refuse(N1, leave(R2, 2, 0)), Refusal::StaleSetVersion { .. }));
     assert!(matches!(cluster.refuse(N1, leave(R3, 2, 1)), Refusal::NoSuchReplica { .. }));
 
     cluster.restart(N1);
@@ -75,7 +78,7 @@ fn control_of_the_set_migrates_with_the_vm() {
     cluster.accept(N1, join_set(R2, 2, 2));
     let late = cluster.proposal(N1, leave(R2, 2, 3));
     cluster.accept(N2, switchover(op, 1, FIRST_RUN));
-    assert!(matches!(cluster.apply(&late).outcome, ApplyOutcome::Refused(Refusal::VolumeGeneration { .. })));
+    assert!(matches!(cluster.apply(&late).outcome, ApplyOutcome::Refused(Refusal::StaleVolumeGeneration { .. })));
     assert_not_the_writer(&cluster.refuse(N1, leave(R2, 3, 3)), "n2 is its writer");
     cluster.accept(N2, leave(R1, 3, 3));
     assert_eq!(cluster.set(), (3, 4, vec![R2]));
@@ -101,7 +104,7 @@ fn replicas_need_distinct_pools_and_are_limited() {
     let add = |pool, version| Command::Volume(VolumeCommand::AddReplica { volume: DATA, pool, version });
     assert_volume(&cluster.refuse(N1, add(P2, 1)), "it has a replica in n2:fast already");
     cluster.accept(N1, add(P3, 1));
-    assert!(matches!(cluster.refuse(N1, add(SLOW, 1)), Refusal::VolumeVersion { .. }), "somebody else added one");
+    assert!(matches!(cluster.refuse(N1, add(SLOW, 1)), Refusal::StaleSetVersion { .. }), "somebody else added one");
     cluster.accept(N1, add(SLOW, 2));
     assert_eq!(cluster.data().replicas.len(), REPLICAS_MAX);
     let ApplyOutcome::PoolAdded(pool) = cluster.accept(N2, add_pool("more")) else { panic!("added") };
@@ -114,13 +117,13 @@ fn the_last_replica_that_can_be_used_is_not_removed() {
     let remove = |replica, version| Command::Volume(VolumeCommand::RemoveReplica { volume: DATA, replica, version });
     cluster.accept(N1, leave(R2, 2, 1));
     assert_volume(&cluster.refuse(N3, remove(R1, 2)), "the last usable one in sync");
-    assert!(matches!(cluster.refuse(N3, remove(R2, 1)), Refusal::VolumeVersion { .. }));
+    assert!(matches!(cluster.refuse(N3, remove(R2, 1)), Refusal::StaleSetVersion { .. }));
     cluster.accept(N1, join_set(R2, 2, 2));
 
     // Its node has reported it failed, but the writer has not removed it from the set yet.
     cluster.accept(N2, failed(R2, "its log is torn"));
     assert_volume(&cluster.refuse(N3, remove(R1, 3)), "the last usable one in sync");
-    assert_eq!(cluster.accept(N3, remove(R2, 3)), ApplyOutcome::Set(4));
+    assert_eq!(cluster.accept(N3, remove(R2, 3)), ApplyOutcome::NewSetVersion(4));
     assert_eq!(cluster.set(), (2, 4, vec![R1]));
     assert_eq!(cluster.last_event(), "the replica of volume data in n2:fast was removed");
 }
@@ -130,9 +133,9 @@ fn removed_replica_leaves_the_set() {
     let mut cluster = ClusterStateFixture::with_web_writing();
     assert_eq!(
         cluster.accept(N3, VolumeCommand::RemoveReplica { volume: DATA, replica: R1, version: 1 }),
-        ApplyOutcome::Set(2)
+        ApplyOutcome::NewSetVersion(2)
     );
-    assert_eq!((cluster.set(), cluster.data().authority), ((2, 2, vec![R2]), R2));
+    assert_eq!((cluster.set(), cluster.data().authoritative_replica), ((2, 2, vec![R2]), R2));
     assert!(matches!(cluster.refuse(N1, leave(R1, 2, 2)), Refusal::NoSuchReplica { .. }));
 }
 
@@ -142,25 +145,25 @@ fn operator_can_accept_a_stale_replica() {
     let accept = |replica, expect, version, operator: &str| {
         let expect = Generation(expect);
         let operator = operator.into();
-        VolumeCommand::AcceptReplica { volume: DATA, replica, expect, version, operator }
+        VolumeCommand::ForceStaleReplica { volume: DATA, replica, expect, version, operator }
     };
     cluster.accept(N1, leave(R2, 2, 1));
     assert_volume(&cluster.refuse(N2, accept(R2, 2, 2, "ada")), "VM web is using it");
-    cluster.accept(N3, VmCommand::ReleaseLost { vm: WEB, expect: Generation(1), operator: "ada".into() });
+    cluster.accept(N3, VmCommand::ReleaseFromLostHost { vm: WEB, expect: Generation(1), operator: "ada".into() });
     let generation = cluster.data().generation.0;
     assert_volume(&cluster.refuse(N2, accept(R1, generation, 2, "ada")), "nothing to accept");
     assert!(matches!(cluster.refuse(N2, accept(R2, generation, 2, " ")), Refusal::Invalid { .. }));
-    assert!(matches!(cluster.refuse(N2, accept(R2, generation, 1, "ada")), Refusal::VolumeVersion { .. }));
+    assert!(matches!(cluster.refuse(N2, accept(R2, generation, 1, "ada")), Refusal::StaleSetVersion { .. }));
 
-    assert_eq!(cluster.accept(N2, accept(R2, generation, 2, "ada")), ApplyOutcome::Set(3));
-    assert_eq!((cluster.set(), cluster.data().authority), ((generation, 3, vec![R2]), R2));
+    assert_eq!(cluster.accept(N2, accept(R2, generation, 2, "ada")), ApplyOutcome::NewSetVersion(3));
+    assert_eq!((cluster.set(), cluster.data().authoritative_replica), ((generation, 3, vec![R2]), R2));
     assert!(!cluster.data().replicas.contains_key(&R1), "the old replica is an orphan if it returns");
     cluster.assert_event("ada declared the in-sync replicas of volume data lost; the replica in n2:fast is used");
 }
 
 fn remove_lost(node: NodeId, incarnation: u64) -> Command {
-    let heir = if node == N1 { N2 } else { N1 };
-    Command::RemoveNode { node, after: Incarnation(incarnation), heir, lost: true }
+    let new_home = if node == N1 { N2 } else { N1 };
+    Command::RemoveNode { node, expected_incarnation: Incarnation(incarnation), new_home, lost: true }
 }
 
 #[test]
@@ -187,5 +190,5 @@ fn a_node_with_the_last_replica_in_sync_stays_even_if_it_is_lost() {
     cluster.accept(N2, detach(3));
     cluster.accept(N2, VolumeCommand::DeleteVolume { volume: DATA, expect: Generation(4) });
     cluster.accept(N2, remove_lost(N1, 1));
-    assert_eq!(cluster.state.last_replica, ReplicaId(2), "IDs are not reused");
+    assert_eq!(cluster.state.last_replica_id, ReplicaId(2), "IDs are not reused");
 }

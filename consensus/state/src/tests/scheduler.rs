@@ -22,7 +22,7 @@ fn hosts(sizes: &[u64]) -> ClusterState {
         node.id = id;
         node.name = name(id);
         node.incarnation = Incarnation(1);
-        node.facts = facts;
+        node.capabilities = facts;
         state.nodes.insert(id, node);
     }
     state
@@ -69,7 +69,7 @@ fn affinity_and_host_blockers_are_reported() {
 
     let request = DrainSpec { reason: "a new disk".to_string(), ..DrainSpec::default() };
     state.nodes.get_mut(&N2).expect("n2").drain = Some(NodeDrain { op: op_id(1), since: NOON, spec: request });
-    state.nodes.get_mut(&N2).expect("n2").facts.qemu = String::new();
+    state.nodes.get_mut(&N2).expect("n2").capabilities.qemu = String::new();
     assert_eq!(reasons(&state, 1, 2), ["drain", "qemu"]);
 }
 
@@ -83,7 +83,7 @@ fn host_with_missing_capability_ranks_last() {
         |state: &ClusterState| VmScheduler::new(state, BTreeSet::new()).ranked((&state.vms[&VmId(1)]).into(), Some(N1));
     assert_eq!(best(&state), [N2, N3], "nobody has that bridge");
     for (node, mtu) in [(N2, 1_500), (N3, 9_000)] {
-        let facts = &mut state.nodes.get_mut(&node).expect("a node").facts;
+        let facts = &mut state.nodes.get_mut(&node).expect("a node").capabilities;
         facts.bridges = vec!["br9".to_string()];
         *facts = facts.clone().with_mtus([("br0", 1_500), ("br9", mtu)]);
     }
@@ -96,7 +96,7 @@ fn host_with_missing_capability_ranks_last() {
     assert_eq!(best(&state), [N3, N2], "by memory");
     state.vms.get_mut(&VmId(3)).expect("vm3").spec.vcpus = 16;
     for node in [N2, N3] {
-        state.nodes.get_mut(&node).expect("a node").facts.processors = 8;
+        state.nodes.get_mut(&node).expect("a node").capabilities.processors = 8;
     }
     assert_eq!(best(&state), [N2, N3]);
 }
@@ -121,12 +121,12 @@ fn new_vms_are_spread_over_suitable_hosts() {
 
     add_running_vm(&mut state, 4, 2, 4_096);
     let stopped = state.vms.get_mut(&VmId(4)).expect("vm4");
-    stopped.phase = VmOwnershipPhase::Stopped { cause: VmStopCause::New };
+    stopped.phase = VmOwnershipPhase::Stopped { cause: VmStopCause::NeverStarted };
     stopped.desired = DesiredVmState::Stopped { force: false };
     assert_eq!(emptiest(&state, &spec, &no_rules, &[N1, N2]), Some(N1), "stopped VMs count");
 
     spec.vcpus = 8;
-    state.nodes.get_mut(&N3).expect("n3").facts.processors = 4;
+    state.nodes.get_mut(&N3).expect("n3").capabilities.processors = 4;
     assert_eq!(emptiest(&state, &spec, &no_rules, &[N1, N2, N3]), Some(N1), "n3 has too few CPUs");
 }
 
@@ -137,12 +137,12 @@ fn insufficient_failover_capacity_is_reported() {
         add_running_vm(&mut state, id, node, mib);
     }
     let loss = VmScheduler::new(&state, BTreeSet::new()).plan_failover(N1);
-    assert!(loss.moved.is_empty() && loss.down[0].0 == VmId(1), "{loss:?}");
-    assert!(loss.down[0].1.contains("MiB of unallocated memory"), "{loss:?}");
+    assert!(loss.moved.is_empty() && loss.stays_down[0].0 == VmId(1), "{loss:?}");
+    assert!(loss.stays_down[0].1.contains("MiB of unallocated memory"), "{loss:?}");
 
     state.vms.get_mut(&VmId(3)).expect("vm3").spec.memory_mib = 1_000;
     let loss = VmScheduler::new(&state, BTreeSet::new()).plan_failover(N1);
-    assert_eq!((loss.moved.len(), loss.moved[0].to, loss.down.len()), (1, N3, 0));
+    assert_eq!((loss.moved.len(), loss.moved[0].to, loss.stays_down.len()), (1, N3, 0));
 }
 
 #[test]
@@ -170,7 +170,7 @@ fn live_migration_needs_compatible_cpus() {
     for (node, vendor, model) in
         [(N1, "GenuineIntel", "6-85-7"), (N2, "AuthenticAMD", "23-49-0"), (N3, "GenuineIntel", "6-143-8")]
     {
-        let facts = &mut state.nodes.get_mut(&node).expect("a node").facts;
+        let facts = &mut state.nodes.get_mut(&node).expect("a node").capabilities;
         *facts = facts.clone().with_cpu(vendor, model, &[]);
     }
     let messages = |cpu: &str, to: NodeId| -> Vec<String> {
@@ -197,7 +197,7 @@ fn running_vm_migrates_to_a_newer_qemu_but_not_back() {
     let mut state = hosts(&[8, 8, 8]);
     add_running_vm(&mut state, 1, 1, 512);
     for (node, qemu) in [(N1, "7.2.22 (Debian 1:7.2+dfsg-7+deb12u18)"), (N2, "7.2.19"), (N3, "10.0.2")] {
-        state.nodes.get_mut(&node).expect("a node").facts.qemu = qemu.into();
+        state.nodes.get_mut(&node).expect("a node").capabilities.qemu = qemu.into();
     }
     let mut is_possible = |level, from, to| {
         state.level = level;
@@ -234,14 +234,14 @@ proptest! {
         let lost = N1;
         let loss = VmScheduler::new(&state, [lost].into()).plan_failover(lost);
         let there = state.vms.values().filter(|vm| vm.home == lost).count();
-        prop_assert_eq!(loss.moved.len() + loss.down.len(), there, "each goes somewhere, or it is said why not");
+        prop_assert_eq!(loss.moved.len() + loss.stays_down.len(), there, "each goes somewhere, or it is said why not");
         for step in &loss.moved {
             let vm = state.vms.get_mut(&step.vm).expect("it is there");
             vm.home = step.to;
             vm.phase = VmOwnershipPhase::Running { owner: daemon(step.to, 1) };
             for node in state.nodes.values().filter(|node| node.id != lost) {
                 let used: u64 = state.vms.values().filter(|vm| vm.home == node.id).map(|vm| vm.spec.memory_mib).sum();
-                prop_assert!(used <= node.facts.memory_mib, "{} has {} and gave {used}", node.name, node.facts.memory_mib);
+                prop_assert!(used <= node.capabilities.memory_mib, "{} has {} and gave {used}", node.name, node.capabilities.memory_mib);
             }
             for vm in state.vms.values() {
                 let near: Vec<String> = vm.placement.apart_from.iter().filter_map(|other| {
@@ -260,7 +260,7 @@ fn a_vm_with_a_tpm_prefers_the_firmware_build_of_its_last_host() {
     add_running_vm(&mut state, 1, 1, 1024);
     for (node, build) in [(N1, "old"), (N2, "new"), (N3, "old")] {
         let node = state.nodes.get_mut(&node).expect("a host");
-        node.facts = node.facts.clone().with_uefi(build).with_tpm();
+        node.capabilities = node.capabilities.clone().with_uefi(build).with_tpm();
     }
     let best =
         |state: &ClusterState| VmScheduler::new(state, [N1].into()).ranked((&state.vms[&VmId(1)]).into(), Some(N1));

@@ -8,7 +8,7 @@ use crate::{
 };
 
 const ANNOUNCE_EXIT: Command = Command::AnnounceExit { incarnation: FIRST_RUN };
-const END_QUORUM: Command = Command::EndQuorum { incarnation: FIRST_RUN };
+const END_QUORUM: Command = Command::AnnounceQuorumEnd { incarnation: FIRST_RUN };
 
 fn reason(cluster: &ClusterStateFixture) -> Option<ShutdownReason> {
     cluster.state.shutdown_reason(cluster.web())
@@ -16,7 +16,7 @@ fn reason(cluster: &ClusterStateFixture) -> Option<ShutdownReason> {
 
 fn resume(cluster: &ClusterStateFixture, priority: Option<VmPlacementPriority>) -> Command {
     let shutdown = cluster.state.shutdowns.cluster.as_ref().expect("a shutdown");
-    Command::ResumeVms { after: shutdown.id, priority }
+    Command::ResumeVms { expected_phase_id: shutdown.id, priority }
 }
 
 fn restart_upgraded(cluster: &mut ClusterStateFixture, node: NodeId) {
@@ -28,7 +28,7 @@ fn cluster_shutdown_keeps_vms_off_until_their_priority_is_due() {
     let mut cluster = upgraded(ClusterStateFixture::with_web_running());
     cluster.accept(N2, Command::ShutDownCluster {});
     assert_eq!(reason(&cluster), Some(ShutdownReason::Requested));
-    assert_eq!(cluster.state.suspension(&BTreeSet::new(), NOON), Some(HaSuspension::Shutdown));
+    assert_eq!(cluster.state.healing_suspension(&BTreeSet::new(), NOON), Some(HaSuspension::Shutdown));
 
     cluster.accept(N1, release(1, FIRST_RUN, VmStopCause::Shutdown));
     assert_eq!(cluster.web().desired, DesiredVmState::Running);
@@ -123,7 +123,7 @@ fn older_cluster_has_no_shutdown_entries() {
     cluster.state.level = 7;
     let stopped = release(1, FIRST_RUN, VmStopCause::Shutdown);
     for command in [ANNOUNCE_EXIT, END_QUORUM, Command::ShutDownCluster {}, stopped] {
-        assert_eq!(cluster.refuse(N1, command), Refusal::NotYet { needed: 8, cluster: 7 });
+        assert_eq!(cluster.refuse(N1, command), Refusal::LevelTooLow { needed: 8, cluster: 7 });
     }
 }
 

@@ -8,7 +8,7 @@ fn only_the_rewound_replica_counts_until_the_others_have_left_the_set() {
     for leaves in [R2, R1] {
         let mut cluster = upgraded(ClusterStateFixture::with_web_writing());
         let generation = cluster.data().generation;
-        let version = cluster.data().version;
+        let version = cluster.data().set_version;
         let good = (DATA, generation, R1);
         cluster.refuse(N2, Command::RewindVolumes { replicas: vec![good] });
         cluster.refuse(N1, Command::RewindVolumes { replicas: vec![good, (DATA, Generation(0), R1)] });

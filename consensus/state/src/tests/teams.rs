@@ -46,13 +46,13 @@ impl ClusterStateFixture {
 fn teams_leave_operations_to_each_other_and_to_the_cluster() {
     let mut cluster = with_teams();
     let begin_move = |cluster: &mut ClusterStateFixture, team: &str| {
-        let volume = cluster.add_volume(&format!("v{}", cluster.state.last_volume.0), &[P1]);
+        let volume = cluster.add_volume(&format!("v{}", cluster.state.last_volume_id.0), &[P1]);
         cluster.tag_volume(volume, &[team]);
         let volume = &cluster.state.volumes[&volume];
         let from = *volume.replicas.keys().next().unwrap();
-        let version = volume.version;
+        let version = volume.set_version;
         let volume = volume.id;
-        VolumeCommand::BeginVolumeMove { volume, from, pool: P3, keep_ms: 600_000, version, bandwidth: None }
+        VolumeCommand::BeginStorageMigration { volume, from, pool: P3, retention_ms: 600_000, version, bandwidth: None }
     };
     let mut moves_of = |team: &str| {
         let mut accepted = |_: &_| {

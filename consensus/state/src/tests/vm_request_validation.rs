@@ -6,8 +6,8 @@ use crate::limits::{BLACKOUT_MS, NAME_MAX};
 #[test]
 fn new_vm_is_stopped_regardless_of_desired_state() {
     let mut cluster = ClusterStateFixture::three_nodes();
-    assert_eq!(cluster.accept(N3, create("web", N1, DesiredVmState::Running)), ApplyOutcome::Created(WEB));
-    assert_eq!(cluster.web_state(), (Generation(0), stopped(VmStopCause::New)));
+    assert_eq!(cluster.accept(N3, create("web", N1, DesiredVmState::Running)), ApplyOutcome::VmCreated(WEB));
+    assert_eq!(cluster.web_state(), (Generation(0), stopped(VmStopCause::NeverStarted)));
     assert_eq!((cluster.web().home, cluster.web().desired), (N1, DesiredVmState::Running));
     assert_eq!(cluster.last_event(), "VM web was created on n1");
 }
@@ -72,7 +72,7 @@ fn a_specification_is_refused_for_each_field_that_is_wrong() {
         let refusal = cluster.refuse(N1, Command::CreateVm { spec, home: N1, desired: STOP });
         assert!(matches!(&refusal, Refusal::Invalid { what, .. } if what == field), "{number}: {field}: {refusal}");
     }
-    assert_eq!(cluster.accept(N1, create("web", N1, STOP)), ApplyOutcome::Created(WEB));
+    assert_eq!(cluster.accept(N1, create("web", N1, STOP)), ApplyOutcome::VmCreated(WEB));
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn only_a_fully_stopped_vm_is_deleted() {
     assert_eq!(cluster.refuse(N3, delete), Refusal::NoSuchVm("vm-1".to_string()));
 
     // Its ID is never reused.
-    assert_eq!(cluster.accept(N1, create("web", N1, STOP)), ApplyOutcome::Created(VmId(2)));
+    assert_eq!(cluster.accept(N1, create("web", N1, STOP)), ApplyOutcome::VmCreated(VmId(2)));
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn cancelled_migration_ends_when_source_aborts() {
 
     cluster.accept(N1, abort_migration(op, 1));
     assert_eq!(cluster.result(op), Some(&OperationResult::Cancelled));
-    assert_eq!(cluster.refuse(N3, Command::Cancel { op }), Refusal::Ended(op));
+    assert_eq!(cluster.refuse(N3, Command::Cancel { op }), Refusal::OperationEnded(op));
     assert_eq!(cluster.refuse(N3, Command::Cancel { op: op_id(999) }), Refusal::NoSuchOperation(op_id(999)));
 }
 
@@ -137,7 +137,7 @@ fn a_cancellation_does_not_undo_a_switchover_that_was_first() {
     let (mut cluster, op) = ClusterStateFixture::with_web_migrating();
     cluster.accept(N3, Command::Cancel { op });
     cluster.accept(N2, switchover(op, 1, FIRST_RUN));
-    assert!(matches!(cluster.refuse(N1, abort_migration(op, 1)), Refusal::Generation { .. }));
+    assert!(matches!(cluster.refuse(N1, abort_migration(op, 1)), Refusal::StaleGeneration { .. }));
     cluster.accept(N2, arrived(op, 2));
     assert_eq!(cluster.result(op), Some(&OperationResult::Succeeded(report())));
 }
@@ -148,6 +148,6 @@ fn blackout_out_of_range_is_refused() {
     for (ms, right) in [(BLACKOUT_MS.start() - 1, false), (BLACKOUT_MS.end() + 1, false), (*BLACKOUT_MS.end(), true)] {
         let command = migrate_vm(WEB, 1, N2, migration_options(ms));
         let outcome = cluster.propose(N1, command);
-        assert_eq!(matches!(outcome, ApplyOutcome::Accepted(_)), right, "{ms}: {outcome:?}");
+        assert_eq!(matches!(outcome, ApplyOutcome::OperationAccepted(_)), right, "{ms}: {outcome:?}");
     }
 }

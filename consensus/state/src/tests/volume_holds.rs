@@ -6,15 +6,15 @@ use crate::volume::VolumeHoldPurpose::{Copy, Export, Import, Verify};
 #[test]
 fn holder_is_the_writer_until_release() {
     let mut cluster = ClusterStateFixture::with_data();
-    assert_eq!(cluster.accept(N2, hold(0, 1, Import)), ApplyOutcome::Owned(Generation(1)));
+    assert_eq!(cluster.accept(N2, hold(0, 1, Import)), ApplyOutcome::NewGeneration(Generation(1)));
     assert_eq!(cluster.writer(), Some(daemon(N2, 1)));
     assert_eq!(cluster.last_event(), "n2 holds volume data: it is importing it");
     cluster.accept(N2, leave(R1, 1, 1));
     assert!(matches!(cluster.refuse(N1, drop_hold(1)), Refusal::NotTheWriter { .. }));
-    assert!(matches!(cluster.refuse(N2, drop_hold(0)), Refusal::VolumeGeneration { .. }));
-    assert_eq!(cluster.accept(N2, drop_hold(1)), ApplyOutcome::Owned(Generation(2)));
+    assert!(matches!(cluster.refuse(N2, drop_hold(0)), Refusal::StaleVolumeGeneration { .. }));
+    assert_eq!(cluster.accept(N2, drop_hold(1)), ApplyOutcome::NewGeneration(Generation(2)));
     assert_eq!(cluster.writer(), None);
-    assert!(matches!(cluster.refuse(N2, join_set(R1, 1, 2)), Refusal::VolumeGeneration { .. }));
+    assert!(matches!(cluster.refuse(N2, join_set(R1, 1, 2)), Refusal::StaleVolumeGeneration { .. }));
     assert!(matches!(cluster.refuse(N2, drop_hold(2)), Refusal::NotTheWriter { .. }), "there is no hold to release");
 }
 
@@ -72,7 +72,7 @@ fn resumable_holds_are_preempted() {
         let late = cluster.proposal(N1, leave(R2, 1, 1));
         cluster.accept(N2, hold(1, 1, Export));
         assert_eq!(cluster.writer(), Some(daemon(N2, 1)));
-        assert!(matches!(cluster.apply(&late).outcome, ApplyOutcome::Refused(Refusal::VolumeGeneration { .. })));
+        assert!(matches!(cluster.apply(&late).outcome, ApplyOutcome::Refused(Refusal::StaleVolumeGeneration { .. })));
         assert_volume(&cluster.refuse(N1, hold(2, 1, Import)), "n2 is exporting it");
     }
 }
@@ -91,7 +91,7 @@ fn only_non_preemptible_holds_block_users() {
         cluster.accept(N2, hold(0, 1, Copy));
         cluster.accept(N1, command);
         let data = cluster.state.volumes.get(&DATA);
-        assert!(data.is_none_or(|data| data.holder.is_none() && data.generation == Generation(2)));
+        assert!(data.is_none_or(|data| data.hold.is_none() && data.generation == Generation(2)));
     }
 }
 
@@ -103,7 +103,7 @@ fn import_into_attached_volume_is_refused() {
 
 #[test]
 fn partial_import_cannot_be_attached() {
-    let give_up = Command::Volume(VolumeCommand::DropVolume { volume: DATA, expect: Generation(1), done: false });
+    let give_up = Command::Volume(VolumeCommand::ReleaseHold { volume: DATA, expect: Generation(1), done: false });
     let ends: [&dyn Fn(&mut ClusterStateFixture); 2] = [
         &|cluster| {
             cluster.accept(N2, give_up.clone());
@@ -140,9 +140,9 @@ fn vm_start_ends_holds_on_its_volumes() {
     let late = cluster.proposal(N2, leave(R1, 2, 1));
     cluster.accept(N1, set_desired(DesiredVmState::Running));
     cluster.accept(N1, claim(0, FIRST_RUN));
-    assert_eq!((cluster.data().holder, cluster.data().generation), (None, Generation(3)));
+    assert_eq!((cluster.data().hold, cluster.data().generation), (None, Generation(3)));
     assert_eq!(cluster.writer(), Some(daemon(N1, 1)));
-    assert!(matches!(cluster.apply(&late).outcome, ApplyOutcome::Refused(Refusal::VolumeGeneration { .. })));
+    assert!(matches!(cluster.apply(&late).outcome, ApplyOutcome::Refused(Refusal::StaleVolumeGeneration { .. })));
     assert!(matches!(cluster.refuse(N2, drop_hold(3)), Refusal::NotTheWriter { .. }));
 }
 
@@ -152,7 +152,7 @@ fn detaching_a_volume_ends_its_hold() {
         let mut cluster = ClusterStateFixture::with_web_on_data();
         cluster.accept(N2, hold(1, 1, Verify));
         cluster.accept(N1, forget);
-        assert_eq!((cluster.data().holder, cluster.data().generation, cluster.writer()), (None, Generation(3), None));
+        assert_eq!((cluster.data().hold, cluster.data().generation, cluster.writer()), (None, Generation(3), None));
     }
 }
 
@@ -164,8 +164,8 @@ fn holder_node_is_removed_only_when_done_or_lost() {
     assert!(matches!(&refusal, Refusal::NodeInUse { why, .. } if why.contains("data: exporting it")), "{refusal}");
 
     let mut lost = cluster.clone();
-    lost.accept(N1, Command::RemoveNode { node: N3, after: Incarnation(1), heir: N1, lost: true });
-    assert_eq!((lost.data().holder, lost.data().generation), (None, Generation(2)));
+    lost.accept(N1, Command::RemoveNode { node: N3, expected_incarnation: Incarnation(1), new_home: N1, lost: true });
+    assert_eq!((lost.data().hold, lost.data().generation), (None, Generation(2)));
 
     cluster.accept(N3, drop_hold(1));
     cluster.accept(N1, remove(N3));

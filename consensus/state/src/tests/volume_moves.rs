@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    limits::{BANDWIDTH, KEEP_MS_MAX},
+    limits::{BANDWIDTH, OLD_REPLICA_RETENTION_MS_MAX},
     volume::StorageMigrationStage,
 };
 
@@ -39,8 +39,8 @@ fn old_replica_is_removed_last() {
     assert_volume(&cluster.refuse(N1, equal(op, 2, 3)), "compared already");
 
     // The leader decides when the retention time is over.
-    assert_eq!(cluster.accept(N2, end_migration(op, 3)), ApplyOutcome::Set(4));
-    assert_eq!((cluster.set(), cluster.data().authority), ((2, 4, vec![R2, R3]), R2));
+    assert_eq!(cluster.accept(N2, end_migration(op, 3)), ApplyOutcome::NewSetVersion(4));
+    assert_eq!((cluster.set(), cluster.data().authoritative_replica), ((2, 4, vec![R2, R3]), R2));
     assert_eq!(cluster.result(op), Some(&OperationResult::VolumeMoved(copy_report())));
     assert_eq!(cluster.last_event(), "volume data is now in n3:fast; the replica in n1:fast was removed");
     assert_volume(&cluster.refuse(N2, end_migration(op, 4)), "has ended, or is not a migration of this volume");
@@ -50,17 +50,17 @@ fn old_replica_is_removed_last() {
 fn migration_can_be_cancelled_while_old_replica_exists() {
     for setup in [ClusterStateFixture::with_data_migrating, comparing, verified] {
         let (mut cluster, op) = setup();
-        let version = cluster.data().version;
+        let version = cluster.data().set_version;
         cluster.accept(N2, Command::Cancel { op });
         assert_eq!((cluster.set(), cluster.data().migration_stage()), ((2, version + 1, vec![R1, R2]), None));
         assert!(!cluster.data().replicas.contains_key(&R3));
         assert_eq!(cluster.result(op), Some(&OperationResult::Cancelled));
-        assert!(cluster.state.operations[&op].cancel);
+        assert!(cluster.state.operations[&op].cancel_requested);
         assert_eq!(
             cluster.last_event(),
             "a user cancelled the migration of volume data to n3:fast; it stays where it was"
         );
-        assert_eq!(cluster.refuse(N2, Command::Cancel { op }), Refusal::Ended(op));
+        assert_eq!(cluster.refuse(N2, Command::Cancel { op }), Refusal::OperationEnded(op));
         assert!(matches!(cluster.refuse(N1, join_set(R3, 2, version + 1)), Refusal::NoSuchReplica { .. }));
     }
 }
@@ -69,7 +69,7 @@ fn migration_can_be_cancelled_while_old_replica_exists() {
 fn mismatching_copy_is_discarded() {
     let (mut cluster, op) = comparing();
     cluster.accept(N1, different(op, 2, 3));
-    assert_eq!((cluster.set(), cluster.data().moving), ((2, 4, vec![R1, R2]), None));
+    assert_eq!((cluster.set(), cluster.data().migration), ((2, 4, vec![R1, R2]), None));
     assert_failed(&cluster, op, &["n3:fast", "4 KiB at 12345"]);
 }
 
@@ -79,11 +79,11 @@ fn copy_that_falls_behind_is_compared_again() {
     let premature = cluster.proposal(N2, end_migration(op, 3));
     cluster.accept(N1, leave(R3, 2, 3));
     assert_eq!(cluster.data().migration_stage(), Some(StorageMigrationStage::Copying));
-    assert!(matches!(cluster.apply(&premature).outcome, ApplyOutcome::Refused(Refusal::VolumeVersion { .. })));
+    assert!(matches!(cluster.apply(&premature).outcome, ApplyOutcome::Refused(Refusal::StaleSetVersion { .. })));
     cluster.accept(N1, join_set(R3, 2, 4));
     assert_eq!(cluster.data().migration_stage(), Some(StorageMigrationStage::Comparing));
     assert_volume(&cluster.refuse(N2, end_migration(op, 5)), "not been verified");
-    assert!(matches!(cluster.refuse(N1, equal(op, 2, 3)), Refusal::VolumeVersion { .. }), "of before it fell behind");
+    assert!(matches!(cluster.refuse(N1, equal(op, 2, 3)), Refusal::StaleSetVersion { .. }), "of before it fell behind");
     cluster.accept(N1, equal(op, 2, 5));
     cluster.accept(N2, end_migration(op, 5));
 }
@@ -98,7 +98,7 @@ fn rollback_never_removes_the_last_synced_replica() {
     assert_volume(&cluster.refuse(N1, different(op, 2, 5)), "the last usable one in sync");
     // No replica is left to compare it with.
     cluster.accept(N2, end_migration(op, 5));
-    assert_eq!((cluster.set(), cluster.data().authority), ((2, 6, vec![R3]), R3));
+    assert_eq!((cluster.set(), cluster.data().authoritative_replica), ((2, 6, vec![R3]), R3));
     assert!(matches!(cluster.result(op), Some(OperationResult::VolumeMoved(_))));
 }
 
@@ -128,16 +128,16 @@ fn old_replica_may_leave_the_set_before_removal() {
 fn only_the_writer_compares() {
     let (mut cluster, op) = comparing();
     assert!(matches!(cluster.refuse(N3, equal(op, 2, 3)), Refusal::NotTheWriter { .. }));
-    assert!(matches!(cluster.refuse(N1, equal(op, 1, 3)), Refusal::VolumeGeneration { .. }));
+    assert!(matches!(cluster.refuse(N1, equal(op, 1, 3)), Refusal::StaleVolumeGeneration { .. }));
     assert_volume(&cluster.refuse(N1, equal(op_id(77), 2, 3)), "has ended, or is not a migration of this volume");
 }
 
 #[test]
 fn volume_has_one_migration_at_a_time() {
     let (mut cluster, op) = ClusterStateFixture::with_data_migrating();
-    let begin = |from, pool, keep_ms, version| {
+    let begin = |from, pool, retention_ms, version| {
         let bandwidth = None;
-        VolumeCommand::BeginVolumeMove { volume: DATA, from, pool, keep_ms, version, bandwidth }
+        VolumeCommand::BeginStorageMigration { volume: DATA, from, pool, retention_ms, version, bandwidth }
     };
     assert_volume(&cluster.refuse(N1, begin(R2, SLOW, 0, 2)), "is already migrating one of its replicas");
     for replica in [R1, R3] {
@@ -147,12 +147,19 @@ fn volume_has_one_migration_at_a_time() {
     let expect = cluster.data().generation;
     let mut cancelled = cluster.clone();
     cancelled.accept(N1, Command::Cancel { op });
-    cancelled.refuse_with(N1, begin(R1, SLOW, KEEP_MS_MAX + 1, 3), "at most 28 days");
+    cancelled.refuse_with(N1, begin(R1, SLOW, OLD_REPLICA_RETENTION_MS_MAX + 1, 3), "at most 28 days");
     let bandwidth = Some(BANDWIDTH.start() - 1);
-    let slow = VolumeCommand::BeginVolumeMove { volume: DATA, from: R1, pool: SLOW, keep_ms: 0, version: 3, bandwidth };
+    let slow = VolumeCommand::BeginStorageMigration {
+        volume: DATA,
+        from: R1,
+        pool: SLOW,
+        retention_ms: 0,
+        version: 3,
+        bandwidth,
+    };
     cancelled.refuse_with(N1, slow, "give 100000 to");
     assert_volume(&cancelled.refuse(N1, begin(R1, P2, 0, 3)), "it has a replica in n2:fast already");
-    assert!(matches!(cancelled.refuse(N1, begin(R1, SLOW, 0, 2)), Refusal::VolumeVersion { .. }));
+    assert!(matches!(cancelled.refuse(N1, begin(R1, SLOW, 0, 2)), Refusal::StaleSetVersion { .. }));
     assert!(matches!(cancelled.refuse(N1, begin(R3, SLOW, 0, 3)), Refusal::NoSuchReplica { .. }));
     cancelled.accept(N1, begin(R1, SLOW, 0, 3));
     let refusal = cluster.refuse(N1, VolumeCommand::DeleteVolume { volume: DATA, expect });
@@ -194,25 +201,32 @@ fn repeated_request_starts_one_migration() {
     cluster.state.outcomes.remove(&begin.id);
     cluster.state.outcome_order = cluster.state.outcome_order.iter().copied().filter(|id| *id != begin.id).collect();
     let volumes = cluster.state.volumes.clone();
-    assert_eq!(cluster.apply(&begin).outcome, ApplyOutcome::Accepted(begin.id));
+    assert_eq!(cluster.apply(&begin).outcome, ApplyOutcome::OperationAccepted(begin.id));
     assert_eq!(cluster.state.volumes, volumes);
 }
 
 #[test]
 fn migration_fails_when_source_or_target_is_lost() {
-    let lost = |node, heir| Command::RemoveNode { node, after: Incarnation(1), heir, lost: true };
+    let lost =
+        |node, new_home| Command::RemoveNode { node, expected_incarnation: Incarnation(1), new_home, lost: true };
     let (mut target, op) = ClusterStateFixture::with_data_migrating();
     target.accept(N1, lost(N3, N1));
-    assert_eq!((target.set(), target.data().moving), ((2, 3, vec![R1, R2]), None));
+    assert_eq!((target.set(), target.data().migration), ((2, 3, vec![R1, R2]), None));
     assert_failed(&target, op, &["n3", "removed"]);
 
     // If the source is lost, the new replica stays like any added one.
     let mut source = ClusterStateFixture::with_data();
-    let begin =
-        VolumeCommand::BeginVolumeMove { volume: DATA, from: R2, pool: P3, keep_ms: 0, version: 1, bandwidth: None };
+    let begin = VolumeCommand::BeginStorageMigration {
+        volume: DATA,
+        from: R2,
+        pool: P3,
+        retention_ms: 0,
+        version: 1,
+        bandwidth: None,
+    };
     let op = source.begin(N1, begin);
     source.accept(N1, lost(N2, N1));
-    assert_eq!((source.set(), source.data().moving), ((0, 3, vec![R1]), None));
+    assert_eq!((source.set(), source.data().migration), ((0, 3, vec![R1]), None));
     assert!(source.data().replicas.contains_key(&R3));
     assert_failed(&source, op, &["n2", "removed"]);
 }

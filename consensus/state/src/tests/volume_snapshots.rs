@@ -12,7 +12,7 @@ fn take(expect: u64, sources: &[ReplicaId]) -> Command {
 }
 
 fn keep(made: &[ReplicaId]) -> Command {
-    VolumeCommand::KeepSnapshot { volume: MONDAY, made: made.iter().copied().collect() }.into()
+    VolumeCommand::FinishSnapshot { volume: MONDAY, created_replicas: made.iter().copied().collect() }.into()
 }
 
 fn copy_created(volume: VolumeId, replica: ReplicaId) -> Command {
@@ -21,9 +21,9 @@ fn copy_created(volume: VolumeId, replica: ReplicaId) -> Command {
 
 fn rollback(cluster: &ClusterStateFixture, sources: &[ReplicaId]) -> Command {
     let expect = cluster.data().generation;
-    let version = cluster.data().version;
+    let version = cluster.data().set_version;
     let sources = sources.iter().copied().collect();
-    Command::RollBack { volumes: vec![VolumeRollback { volume: DATA, expect, version, to: MONDAY, sources }] }
+    Command::RollBack { volumes: vec![VolumeRollback { volume: DATA, expect, version, snapshot: MONDAY, sources }] }
 }
 
 fn clone(name: &str) -> Command {
@@ -54,7 +54,7 @@ fn only_the_writer_takes_a_snapshot_and_only_copies_made_in_time_count() {
     let delete = "`pollux snapshot delete --volume data monday`";
     cluster.refuse_with(N1, clone("copy"), delete);
     // Its pending copies need these replicas as sources.
-    let version = cluster.data().version;
+    let version = cluster.data().set_version;
     let remove = VolumeCommand::RemoveReplica { volume: DATA, replica: R1, version };
     cluster.refuse_with(N1, remove, delete);
     cluster.refuse_with(N1, keep(&[R3]), "in time");
@@ -80,7 +80,7 @@ fn only_clones_of_a_snapshot_can_be_attached() {
 
     let ApplyOutcome::VolumeCreated(copy) = cluster.accept(N1, clone("copy")) else { panic!("it is a volume") };
     let replicas = &cluster.state.volumes[&copy].replicas;
-    let copies: BTreeSet<_> = replicas.values().map(|replica| (replica.copies, replica.pool)).collect();
+    let copies: BTreeSet<_> = replicas.values().map(|replica| (replica.cloned_from, replica.pool)).collect();
     assert_eq!(copies, [(Some(R3), P1), (Some(ReplicaId(4)), P2)].into());
     let delete = |volume| -> Command { VolumeCommand::DeleteVolume { volume, expect: Generation(0) }.into() };
     cluster.refuse_with(N1, delete(MONDAY), "being copied from it");
@@ -105,7 +105,7 @@ fn rollback_needs_a_stopped_vm() {
     cluster.stop_web(DesiredVmState::Stopped { force: true });
     let asked = rollback(&cluster, &[R3, ReplicaId(4)]);
     cluster.accept(N1, asked.clone());
-    assert!(cluster.data().replicas.values().all(|replica| !replica.is_created && replica.copies.is_some()));
+    assert!(cluster.data().replicas.values().all(|replica| !replica.is_created && replica.cloned_from.is_some()));
     cluster.refuse_with(N1, asked, "changed in the meantime");
 
     // The VM cannot start before all copies exist.
@@ -127,9 +127,10 @@ fn rollback_needs_a_source_and_keeps_replica_count() {
     cluster.refuse_with(N1, rollback(&cluster, &[R3]), "copied now");
 
     cluster.accept(N1, rollback(&cluster, &[R3, ReplicaId(4)]));
-    let replicas: Vec<_> = cluster.data().replicas.values().map(|it| (it.pool, it.copies, it.filling)).collect();
+    let replicas: Vec<_> =
+        cluster.data().replicas.values().map(|it| (it.pool, it.cloned_from, it.is_filling)).collect();
     assert_eq!(replicas, [(P2, Some(ReplicaId(4)), false), (P1, None, true)], "n1's replica is resynced");
-    assert_eq!(cluster.data().set.len(), 1);
+    assert_eq!(cluster.data().in_sync.len(), 1);
 }
 
 /// The pools of `data` after a rollback to `monday`, each with true if it gets a clone. Since that snapshot in n1:fast
@@ -145,7 +146,7 @@ fn pools_after_rollback(level: u32, pools: &[PoolId]) -> Vec<(PoolId, bool)> {
     }
 
     cluster.accept(N1, rollback(&cluster, &[R3, ReplicaId(4)]));
-    cluster.data().replicas.values().map(|replica| (replica.pool, replica.copies.is_some())).collect()
+    cluster.data().replicas.values().map(|replica| (replica.pool, replica.cloned_from.is_some())).collect()
 }
 
 #[test]

@@ -52,7 +52,7 @@ fn witness_token_needs_its_level() {
     let older = WITNESS_SINCE - 1;
     cluster.accept(N1, start_with(N1, Incarnation(0), HostCapabilities::default().with_level(older)));
     let refusal = cluster.refuse(N1, witness_token(N2, NOON + 1_000));
-    assert_eq!(refusal, Refusal::NotYet { needed: WITNESS_SINCE, cluster: older });
+    assert_eq!(refusal, Refusal::LevelTooLow { needed: WITNESS_SINCE, cluster: older });
     cluster.accept(N1, token(N2, NOON + 1_000));
 }
 
@@ -66,7 +66,7 @@ fn with_a_witness_two_hosts_have_lockstep_and_restarts() {
 
     // Three votes, and one host to run anything.
     let mut cluster = with_witness();
-    cluster.accept(N1, Command::RemoveNode { node: N2, after: FIRST_RUN, heir: N1, lost: false });
+    cluster.accept(N1, Command::RemoveNode { node: N2, expected_incarnation: FIRST_RUN, new_home: N1, lost: false });
     let n4 = NodeId(4);
     cluster.accept(N1, witness_token(n4, NOON + 1_000));
     cluster.accept(N1, join(n4));
@@ -87,16 +87,16 @@ fn a_witness_gets_no_vm_and_no_volume() {
     for command in [
         create("db", N3, DesiredVmState::Running),
         begin_migration(1, N3),
-        VmCommand::Place { vm: WEB, placement: on_n3 }.into(),
-        VmCommand::Protect { vm: WEB, protection: Protection::Lockstep, policy: second }.into(),
+        VmCommand::SetAffinity { vm: WEB, placement: on_n3 }.into(),
+        VmCommand::SetProtection { vm: WEB, protection: Protection::Lockstep, policy: second }.into(),
         add_pool("fast"),
         hold(0, 1, VolumeHoldPurpose::Export),
-        Command::RemoveNode { node: N2, after: FIRST_RUN, heir: N3, lost: false },
+        Command::RemoveNode { node: N2, expected_incarnation: FIRST_RUN, new_home: N3, lost: false },
     ] {
         let refusal = cluster.refuse(N3, command.clone()).to_string();
         assert!(refusal.contains("n3 is a witness"), "{command:?}: {refusal}");
     }
-    assert!(cluster.data().holder.is_none());
+    assert!(cluster.data().hold.is_none());
 
     // The scheduler does not consider it, not even as the closest fit.
     let scheduler = VmScheduler::new(&cluster.state, [N2].into());
@@ -109,7 +109,7 @@ fn a_witness_never_has_the_cas_key() {
     let mut cluster = with_witness();
     let facts = HostCapabilities::default().with_level(LEVEL).with_ca_key(true);
     cluster.accept(N3, start_with(N3, FIRST_RUN, facts));
-    assert!(!cluster.state.nodes[&N3].authority);
+    assert!(!cluster.state.nodes[&N3].holds_ca_key);
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn sole_surviving_witness_becomes_a_member() {
     let state =
         with_witness().state.recover(LogEntryPosition { index: 1_000, term: 9 }, &recovery).expect("it is recovered");
     let founder = &state.nodes[&N3];
-    assert!(founder.authority && !founder.witness, "somebody has to admit others");
+    assert!(founder.holds_ca_key && !founder.witness, "somebody has to admit others");
 }
 
 #[test]

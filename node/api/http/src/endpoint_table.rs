@@ -6,9 +6,9 @@
 //!   min role  kind    method and path               function, params   request    response OpenAPI summary
 //! ```
 //!
-//! [`ApiCallSemantics`](crate::dispatch::ApiCallSemantics) defines the kinds. `vm/vm_after` names two client methods, of which the
-//! second long-polls. The few verbs that do not return JSON, or take their input differently, are written by hand in
-//! those three modules.
+//! [`ApiCallSemantics`](crate::dispatch::ApiCallSemantics) defines the kinds. `vm/vm_after` names two client methods,
+//! of which the second long-polls. The few verbs that do not return JSON, or take their input differently, are written
+//! by hand in those three modules.
 //!
 //! A section begins with the name of its trait, and of the method of [`VerbSections`](crate::VerbSections) that returns
 //! its implementation.

@@ -30,7 +30,8 @@ pub struct CreateBackup {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct ProveBackup {
-    /// A shell command that must succeed in the guest; it is repeated until it does. Without one, the guest agent must respond.
+    /// A shell command that must succeed in the guest; it is repeated until it does. Without one, the guest agent must
+    /// respond.
     pub check: Option<String>,
     /// The time that the guest has for that, in milliseconds; by default ten minutes.
     pub timeout_ms: Option<u64>,
@@ -48,7 +49,8 @@ pub struct RestoreBackup {
     pub pools: Vec<String>,
     /// Start it at once.
     pub start: bool,
-    /// Give it new MAC addresses, a new UUID and a new cloud-init instance ID, so that it can exist beside its original.
+    /// Give it new MAC addresses, a new UUID and a new cloud-init instance ID, so that it can exist beside its
+    /// original.
     pub new_identity: bool,
 }
 

@@ -57,7 +57,8 @@ pub struct AddImage {
     /// The volume holds an ISO.
     #[serde(default)]
     pub iso: bool,
-    /// A stopped VM, which becomes a template and no longer exists. Its ISOs, TPM state and cloud-init disk stay as volumes.
+    /// A stopped VM, which becomes a template and no longer exists. Its ISOs, TPM state and cloud-init disk stay as
+    /// volumes.
     #[serde(default)]
     pub vm: Option<String>,
     /// The VMs from this disk or ISO boot by UEFI.
@@ -84,7 +85,8 @@ pub struct VmFromImage {
     /// Size of its first disk, in bytes; by default that of the image, or for an ISO 32 GiB.
     #[serde(default)]
     pub disk_bytes: Option<u64>,
-    /// One replica of each disk in each of these pools (`NODE:POOL`); by default in those with the most room on two nodes.
+    /// One replica of each disk in each of these pools (`NODE:POOL`); by default in those with the most room on two
+    /// nodes.
     #[serde(default)]
     pub pools: Vec<String>,
     /// Give it a cloud-init disk, `NAME-seed`.
@@ -102,8 +104,8 @@ pub struct CloudInit {
     pub ssh_keys: Vec<String>,
     /// Text that begins with `#cloud-config`, or a script.
     pub user_data: String,
-    /// For each NIC in order, `dhcp` or a list such as `192.0.2.20/24,gw=192.0.2.1,dns=192.0.2.53`. By default the first
-    /// NIC uses DHCP.
+    /// For each NIC in order, `dhcp` or a list such as `192.0.2.20/24,gw=192.0.2.1,dns=192.0.2.53`. By default the
+    /// first NIC uses DHCP.
     pub addresses: Vec<String>,
 }
 

@@ -75,8 +75,8 @@ pub struct NewVmImageSource {
     /// Format of the file; by default detected from the content, as for an import.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format: Option<ImageFormat>,
-    /// One replica in each of these pools (`NODE:POOL`), at most three; by default in the pools with the most free space, on two nodes. The VM's
-    /// node is one of them, unless it has less than half as much as another.
+    /// One replica in each of these pools (`NODE:POOL`), at most three; by default in the pools with the most free
+    /// space, on two nodes. The VM's node is one of them, unless it has less than half as much as another.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pools: Vec<String>,
     /// Size of the volume in bytes; by default the size of the disk in the image.
@@ -100,7 +100,8 @@ pub struct ExportVolume {
     /// Format of the file, raw or qcow2; by default qcow2 if its name ends in `.qcow2`, otherwise raw.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format: Option<ImageFormat>,
-    /// Name of a snapshot of this volume: the file holds only what changed since, and is a qcow2 whose backing file is an earlier export.
+    /// Name of a snapshot of this volume: the file holds only what changed since, and is a qcow2 whose backing file is
+    /// an earlier export.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since: Option<String>,
 }

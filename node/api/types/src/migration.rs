@@ -9,7 +9,8 @@ pub const BLACKOUT_MS_DEFAULT: u32 = 300;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename = "Storage", rename_all = "kebab-case")]
 pub enum MigrationStorageMode {
-    /// Volumes that are not in sync at the target are copied there first. The copy replaces the replica on the source, if there is one.
+    /// Volumes that are not in sync at the target are copied there first. The copy replaces the replica on the source,
+    /// if there is one.
     #[default]
     Auto,
     /// The same, but the migration is rejected if a replica would stay on the source.
@@ -182,7 +183,8 @@ pub struct MigrationForecastView {
     pub throttle_percent: u8,
     /// Guest memory in use, in bytes.
     pub memory_bytes: u64,
-    /// Rate at which the guest dirties memory, in bytes per second. A guest that writes the same memory again and again has a higher one.
+    /// Rate at which the guest dirties memory, in bytes per second. A guest that writes the same memory again and again
+    /// has a higher one.
     pub dirty_bytes_per_s: u64,
     /// Memory that the guest keeps writing to, in bytes.
     #[serde(default)]

@@ -147,7 +147,8 @@ pub struct RemoveNode {
 pub struct LostHostDeclaration {
     /// Name of the operator; recorded.
     pub operator: String,
-    /// VMs of the host that the operator saw, each with its generation. The request is refused if they have changed since.
+    /// VMs of the host that the operator saw, each with its generation. The request is refused if they have changed
+    /// since.
     pub vms: BTreeMap<String, u64>,
     /// Also abandon data that only this host has: continue with stale replicas of its volumes or, where there are none,
     /// delete those volumes and the VMs that boot from them.

@@ -99,7 +99,8 @@ pub struct LockstepCost {
 pub struct SetVmProtectionRequest {
     /// Kind of protection.
     pub protection: Protection,
-    /// In lockstep, limit for the delay of the VM's output, in milliseconds. Without it, the delay is chosen so that the VM keeps most of its speed.
+    /// In lockstep, limit for the delay of the VM's output, in milliseconds. Without it, the delay is chosen so that
+    /// the VM keeps most of its speed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_latency_ms: Option<u32>,
     /// In lockstep, the maximum percentage of time for which the VM is paused because it writes or sends more than the

@@ -19,7 +19,8 @@ pub struct ReadQuery {
     pub stale: bool,
 }
 
-/// The content of [`DeleteVolume`], in the query: many clients send no body with `DELETE`. Other parameters are ignored.
+/// The content of [`DeleteVolume`], in the query: many clients send no body with `DELETE`. Other parameters are
+/// ignored.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct DeleteVolumeQuery {

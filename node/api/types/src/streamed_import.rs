@@ -16,7 +16,8 @@ pub struct ImportMachine {
     pub uuid: Option<String>,
     /// Its disks, the boot disk first. They become the volumes `NAME`, `NAME-disk2` and so on.
     pub disks: Vec<StreamedDisk>,
-    /// One replica of each disk in each of these pools (`NODE:POOL`); by default in those with the most room on two nodes.
+    /// One replica of each disk in each of these pools (`NODE:POOL`); by default in those with the most room on two
+    /// nodes.
     #[serde(default)]
     pub pools: Vec<String>,
     /// The origin of the VM, for display.

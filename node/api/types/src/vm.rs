@@ -41,7 +41,8 @@ pub enum VmRunStateView {
     Starting,
     /// The guest runs.
     Running,
-    /// The guest runs, but its output is held back until its node has confirmed with the cluster that it still owns the VM.
+    /// The guest runs, but its output is held back until its node has confirmed with the cluster that it still owns the
+    /// VM.
     Fenced,
     /// The guest is paused by a disk error, or briefly for a migration or a daemon restart.
     Paused,
@@ -69,7 +70,8 @@ pub struct NicView {
     pub bridge: String,
     /// MTU in bytes.
     pub mtu: u32,
-    /// VLAN of the frames that the guest sends and receives without a tag, 1 to 4094. Without this and `trunk`, the bridge decides.
+    /// VLAN of the frames that the guest sends and receives without a tag, 1 to 4094. Without this and `trunk`, the
+    /// bridge decides.
     #[serde(default)]
     pub vlan: Option<u16>,
     /// VLANs that the guest tags itself, such as `10-30,40`. Without `vlan`, frames without a tag are then dropped.
@@ -167,7 +169,8 @@ pub struct VmView {
     pub machine: String,
     /// QEMU CPU model.
     pub cpu: String,
-    /// UUID of its machine, as the guest finds it in the firmware's tables (SMBIOS); `null`: it gets one at its next start.
+    /// UUID of its machine, as the guest finds it in the firmware's tables (SMBIOS); `null`: it gets one at its next
+    /// start.
     #[serde(default)]
     pub uuid: Option<String>,
     /// The number of vCPUs to which it can grow while it runs; `null`: it cannot.
@@ -225,7 +228,8 @@ pub struct VmView {
     /// In lockstep, limit for the delay of its output, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_latency_ms: Option<u32>,
-    /// In lockstep, limit in percent for the share of time in which the link may pause it; above it, the protection is suspended.
+    /// In lockstep, limit in percent for the share of time in which the link may pause it; above it, the protection is
+    /// suspended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_held_back_percent: Option<u8>,
     /// In lockstep, the preferred secondary.

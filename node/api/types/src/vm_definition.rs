@@ -34,7 +34,8 @@ pub struct ApplyVm {
 pub struct PlanVm {
     /// The new VM.
     pub vm: CreateVm,
-    /// Assume a new boot disk with the VM's name, as for an image or an installer. Its size and content are not checked.
+    /// Assume a new boot disk with the VM's name, as for an image or an installer. Its size and content are not
+    /// checked.
     #[serde(default)]
     pub new_disk: bool,
     /// Pools for that disk, as `NODE:POOL`; by default the cluster chooses.

@@ -14,7 +14,8 @@ pub struct CreateNic {
     /// MTU in bytes; 1500 by default. The bridge of every node must carry it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
-    /// VLAN of the frames that the guest sends and receives without a tag, 1 to 4094. The bridge of every node must filter VLANs.
+    /// VLAN of the frames that the guest sends and receives without a tag, 1 to 4094. The bridge of every node must
+    /// filter VLANs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vlan: Option<u16>,
     /// VLANs that the guest tags itself, such as `10-30,40`. Without `vlan`, frames without a tag are then dropped.

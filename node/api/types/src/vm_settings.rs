@@ -390,8 +390,8 @@ pub struct CreateVm {
     /// Firmware that boots the first of `volumes`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub firmware: Firmware,
-    /// Volume for the variables of UEFI firmware. Without one, the volume `NAME-firmware` is created in the pools of the first of
-    /// `volumes`.
+    /// Volume for the variables of UEFI firmware. Without one, the volume `NAME-firmware` is created in the pools of
+    /// the first of `volumes`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub firmware_vars: Option<String>,
     /// Enable UEFI Secure Boot; by default only with `windows`.
@@ -400,7 +400,8 @@ pub struct CreateVm {
     /// Add a TPM 2.0; by default only with `windows` or `tpm_state`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tpm: Option<bool>,
-    /// Volume for the state of that TPM. Without one, the volume `NAME-tpm` is created in the pools of the first of `volumes`.
+    /// Volume for the state of that TPM. Without one, the volume `NAME-tpm` is created in the pools of the first of
+    /// `volumes`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tpm_state: Option<String>,
     /// Configure the VM for Windows: UEFI, a screen, a local-time clock, Hyper-V enlightenments, and different defaults
@@ -410,7 +411,8 @@ pub struct CreateVm {
     /// QEMU machine type with its version; by default the newest that all nodes support.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub machine: String,
-    /// QEMU CPU model, or a level of x86-64 (`x86-64-v2`, `x86-64-v3`); by default the highest level that all nodes support.
+    /// QEMU CPU model, or a level of x86-64 (`x86-64-v2`, `x86-64-v3`); by default the highest level that all nodes
+    /// support.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub cpu: String,
     /// Enable hotplug of volumes and NICs; by default if the machine type supports it.

@@ -185,7 +185,8 @@ pub struct CreateVolume {
     pub name: String,
     /// Size in bytes, a multiple of 512.
     pub size_bytes: u64,
-    /// One replica in each of these pools (`NODE:POOL`), at most three; if empty, in those with the most room on two nodes.
+    /// One replica in each of these pools (`NODE:POOL`), at most three; if empty, in those with the most room on two
+    /// nodes.
     pub pools: Vec<String>,
     /// The site whose files define it.
     #[serde(default, skip_serializing_if = "String::is_empty")]

@@ -136,22 +136,22 @@ impl VmActor {
         let (guest, guest_rx) = watch::channel(None);
         let (reporter, reports) = mpsc::channel(MAILBOX_CAPACITY);
 
-        let kept = shared.host.kept_guest(vm);
+        let kept = shared.launcher.kept_guest(vm);
         let me = shared.me;
         let applied = shared.log.watch();
-        let takeover = applied.borrow().state.vms.get(&vm).and_then(|vm| vm.taken);
+        let takeover = applied.borrow().state.vms.get(&vm).and_then(|vm| vm.takeover);
         let leftovers = PreviousDaemonLeftovers {
             unused_standby: shared.markers.never_ran(vm),
-            kept_guest: kept.as_ref().map(|kept| kept.generation),
+            kept_generation: kept.as_ref().map(|kept| kept.generation),
             failed_takeover: takeover
                 .map(|takeover| takeover.op)
                 .filter(|op| shared.markers.takeover_never_ran(vm, *op)),
         };
-        let (console_log, log_rx) = watch::channel(kept.map_or_else(ConsoleLog::default, |kept| kept.log));
+        let (console_log, log_rx) = watch::channel(kept.map_or_else(ConsoleLog::default, |kept| kept.console));
 
         let worker = HypervisorWorker::start(
-            shared.host.clone(),
-            shared.boots.clone(),
+            shared.launcher.clone(),
+            shared.boot_limit.clone(),
             applied.clone(),
             sender.clone(),
             &shared.tasks,
@@ -161,7 +161,7 @@ impl VmActor {
         let actor = Self {
             vm,
             me,
-            core: VmCore::new(me, vm, shared.limits, leftovers),
+            core: VmCore::new(me, vm, shared.timeouts, leftovers),
             spec: None,
             lockstep_policy: LockstepPolicy::default(),
             shared,
@@ -195,7 +195,7 @@ impl VmActor {
             progress: None,
             closing: false,
             keeping: false,
-            kept_generation: leftovers.kept_guest,
+            kept_generation: leftovers.kept_generation,
             keep_requested: false,
         };
 
@@ -216,10 +216,10 @@ impl VmActor {
     /// Runs until `cancel`, or until the VM no longer concerns this node.
     pub(super) async fn run(mut self, cancel: CancellationToken) {
         // Before the first decision, which could otherwise begin something.
-        if self.shared.closing.is_cancelled() {
+        if self.shared.stop_guests_and_exit.is_cancelled() {
             self.handle_input(VmActorInput::Closing).await;
         }
-        if self.shared.keeping.is_cancelled() {
+        if self.shared.keep_guests_and_exit.is_cancelled() {
             self.handle_input(VmActorInput::Keeping).await;
         }
         self.apply_state().await;
@@ -237,7 +237,7 @@ impl VmActor {
         let is_done = self.is_done();
         if is_done && self.kept_generation.take().is_some() {
             // The VM may have been removed since the actor last checked.
-            self.shared.host.discard_kept_guest(self.vm).await;
+            self.shared.launcher.discard_kept_guest(self.vm).await;
         }
         let _span = self.span().entered();
         if is_done && let Err(error) = self.shared.markers.remove_all(self.vm) {
@@ -277,7 +277,7 @@ impl VmActor {
     async fn keep_guest(&mut self, undecided: bool) {
         let keeping = async {
             if undecided {
-                self.apply(VmEvent::HandOffTimedOut).await;
+                self.apply(VmEvent::TakeoverTimedOut).await;
             }
             self.serve_while(|core| core.keep_status() == GuestPreservationStatus::InProgress).await;
         };
@@ -302,15 +302,15 @@ impl VmActor {
 
     /// Waits for the next input. `None`: the actor has to end.
     async fn select(&mut self, cancel: &CancellationToken) -> Option<VmActorInput> {
-        let deadline = self.core.deadline().map(|at| self.shared.clock.timer(at));
+        let deadline = self.core.deadline().map(|at| self.shared.clock.to_instant(at));
         // State changes come before messages, whose meaning depends on them. Fence renewal comes before both, so that
         // messages cannot starve it.
         tokio::select! {
             biased;
             () = cancel.cancelled() => None,
             () = wait_until(self.renew_at) => Some(VmActorInput::RenewFence),
-            () = self.shared.closing.cancelled(), if !self.closing => Some(VmActorInput::Closing),
-            () = self.shared.keeping.cancelled(), if !self.keeping => Some(VmActorInput::Keeping),
+            () = self.shared.stop_guests_and_exit.cancelled(), if !self.closing => Some(VmActorInput::Closing),
+            () = self.shared.keep_guests_and_exit.cancelled(), if !self.keeping => Some(VmActorInput::Keeping),
             () = self.affected.notified() => Some(VmActorInput::Applied),
             // A failed log decides nothing more; running guests continue (safety rule 6).
             Ok(()) = self.applied.changed(), if self.awaited_index.is_some() => Some(VmActorInput::Applied),
@@ -342,7 +342,7 @@ impl VmActor {
             }
             VmActorInput::Keeping => {
                 self.keeping = true;
-                self.apply(VmEvent::Keep).await;
+                self.apply(VmEvent::KeepRequested).await;
             }
             VmActorInput::Tick => self.apply(VmEvent::Tick).await,
             VmActorInput::RenewFence => self.on_renewal_due().await,
@@ -438,7 +438,7 @@ impl VmActor {
     /// Renews the kernel's fence for the guest's frames; `false`: it has expired.
     fn renew_fence(&self) -> bool {
         let Some(guest) = self.guest() else { return true };
-        let Some(generation) = self.core.gate() else { return true };
+        let Some(generation) = self.core.gate_open_for() else { return true };
 
         // A guest under a lease must not renew its own fence: only the leader's replies extend it (safety rule 7).
         if self.core.needs_lease() {
@@ -467,11 +467,11 @@ impl VmActor {
                 guest.set_limits(vm.spec.limits());
             }
             if let Some(primary) = &self.primary {
-                primary.set_limits(self.lockstep_policy);
+                primary.set_policy(self.lockstep_policy);
             }
             if vm.phase.owner().is_none() {
                 let outage = applied.state.failovers.outages.get(&self.vm).filter(|outage| outage.to == self.me);
-                self.outage.on_unowned(outage.map(|outage| outage.silence));
+                self.outage.on_unowned(outage.map(|outage| outage.restart_delays));
             }
         }
 
@@ -495,7 +495,7 @@ impl VmActor {
         }
 
         self.kept_generation = None;
-        let host = self.shared.host.clone();
+        let host = self.shared.launcher.clone();
         let vm = self.vm;
         self.shared.spawn(async move { host.discard_kept_guest(vm).await });
     }
@@ -532,7 +532,7 @@ impl VmActor {
 
         self.time_outage(activity, resumed);
         if activity != before {
-            tracing::info!(before = before.name(), now = activity.name(), gate = ?self.core.gate(), "role");
+            tracing::info!(before = before.name(), now = activity.name(), gate = ?self.core.gate_open_for(), "role");
         }
 
         for effect in effects {
@@ -566,7 +566,7 @@ impl VmActor {
     /// Shows an event to the timers of migration pauses and outages, before the core has applied it.
     fn time_event(&mut self, event: &VmEvent) {
         let is_arriving = |view: &VmReplicatedState| {
-            view.vm.as_ref().is_some_and(|seen| matches!(seen.phase, VmOwnershipPhase::Arriving { .. }))
+            view.vm.as_ref().is_some_and(|seen| matches!(seen.phase, VmOwnershipPhase::SwitchedOver { .. }))
         };
         let switched =
             is_arriving(self.core.view()) || matches!(event, VmEvent::ViewUpdated(view) if is_arriving(view));
@@ -581,7 +581,7 @@ impl VmActor {
 
     /// Updates the outage timer after the core has applied an event.
     fn time_outage(&mut self, activity: VmRoleActivityKind, resumed: bool) {
-        let owns = self.core.view().vm.as_ref().is_some_and(|seen| seen.owned_by(self.me));
+        let owns = self.core.view().vm.as_ref().is_some_and(|seen| seen.is_owned_by(self.me));
         self.outage.update(activity == VmRoleActivityKind::TakingOver, owns);
         if resumed && let Some(pending) = self.outage.on_resumed() {
             self.report_outage(pending);
@@ -590,7 +590,7 @@ impl VmActor {
 
     /// Starts the renewals when the guest has `resumed`, and stops them when its gate is closed.
     fn schedule_fence_renewal(&mut self, resumed: bool) {
-        if self.core.gate().is_none() {
+        if self.core.gate_open_for().is_none() {
             self.renew_at = None;
             self.shared.leases.unregister(self.vm);
         } else if resumed {
@@ -600,11 +600,12 @@ impl VmActor {
     }
 
     fn publish_status(&self, activity: VmRoleActivityKind) {
-        let keep = self.core.keep_status();
-        let mut status = VmActorStatus { activity, gate: self.core.gate(), keep, progress: self.progress };
+        let keep_status = self.core.keep_status();
+        let mut status =
+            VmActorStatus { activity, gate_open_for: self.core.gate_open_for(), keep_status, progress: self.progress };
         // No frame leaves through an expired fence, even if the gate is open.
         if self.core.is_fenced() {
-            status.gate = None;
+            status.gate_open_for = None;
             if activity == VmRoleActivityKind::Running {
                 status.activity = VmRoleActivityKind::Fenced;
             }
@@ -625,12 +626,12 @@ impl VmActor {
             // The machine and its guest.
             VmEffect::Launch { standby, generation } => self.launch(self.initial_state(standby), generation).await,
             VmEffect::RestoreKept { generation } => self.launch(GuestInitialState::Kept, generation).await,
-            VmEffect::Keep { generation } => {
+            VmEffect::KeepGuest { generation } => {
                 self.kept_generation = Some(generation);
                 self.keep_requested = true;
                 self.worker.queue(HypervisorJob::Keep(generation)).await;
             }
-            VmEffect::Discard => {
+            VmEffect::DiscardMachine => {
                 self.disconnect("the machine is stopping");
                 self.worker.queue(HypervisorJob::Destroy).await;
             }
@@ -654,7 +655,7 @@ impl VmActor {
                     guest.close_gate().await;
                 }
             }
-            VmEffect::Announce => self.worker.queue(HypervisorJob::Announce).await,
+            VmEffect::AnnounceNics => self.worker.queue(HypervisorJob::Announce).await,
 
             // Requests to the log.
             VmEffect::Propose { ticket, command } => self.propose(ticket, *command),
@@ -663,7 +664,7 @@ impl VmActor {
                     proposal.cancel();
                 }
             }
-            VmEffect::Confirm { ticket } => self.confirm(ticket),
+            VmEffect::ConfirmView { ticket } => self.confirm(ticket),
 
             // Migration, and the start of a guest that has come from another node.
             VmEffect::Connect { op, to, generation, bandwidth } => self.connect(op, to, generation, bandwidth),
@@ -672,20 +673,20 @@ impl VmActor {
                     source.send_round(round);
                 }
             }
-            VmEffect::Scan => {
+            VmEffect::ScanDirtyPages => {
                 if let Some(source) = &self.source {
                     source.scan();
                 }
             }
-            VmEffect::HandOver { report } => self.hand_over(report),
+            VmEffect::SendFinalState { report } => self.hand_over(report),
             VmEffect::Disconnect { reason } => self.disconnect(&reason),
-            VmEffect::Admit { op, from, generation } => {
+            VmEffect::AdmitSource { op, from, generation } => {
                 if let Err(error) = self.shared.markers.mark_never_ran(self.vm, op) {
                     tracing::warn!(%op, %error, "cannot write the standby's never-ran marker");
                 }
                 self.admit(ExpectedSourceSession { vm: self.vm, op, from, generation }, ReplicationSink::new);
             }
-            VmEffect::Load => match self.device_state() {
+            VmEffect::LoadDeviceState => match self.device_state() {
                 Some((state, since)) => self.worker.queue(HypervisorJob::Load(state, since)).await,
                 None => self.fail_later(VmEvent::LoadFailed("the device state is missing".into())),
             },
@@ -700,8 +701,8 @@ impl VmActor {
             }
 
             // Lockstep.
-            VmEffect::Pair { op, to, generation } => self.start_pair(op, to, generation),
-            VmEffect::Protected { generation } => self.on_protected(generation).await,
+            VmEffect::CopyToSecondary { op, to, generation } => self.start_pair(op, to, generation),
+            VmEffect::BeginProtection { generation } => self.on_protected(generation).await,
             VmEffect::Unpair { generation } => self.run_unprotected(generation).await,
             VmEffect::HandOff { reason } => {
                 if let Some(primary) = &self.primary {
@@ -713,7 +714,7 @@ impl VmActor {
             }
 
             // Changes of a pair, and of its secondary's standby.
-            VmEffect::Prepare { op, to, generation, bandwidth } => {
+            VmEffect::CopyToSuccessor { op, to, generation, bandwidth } => {
                 self.prepare_successor(op, to, generation, bandwidth)
             }
             VmEffect::PauseAtEpoch { op, owner, secondary } => self.pause_for_regroup(op, owner, secondary),
@@ -724,13 +725,13 @@ impl VmActor {
             VmEffect::LeavePair => drop(self.end_old_pair()),
             VmEffect::AdmitContinuedPair { op, from, generation } => self.admit_next_pair(op, from, generation).await,
             VmEffect::Promote => self.step_up().await,
-            VmEffect::CloseCopy => {
+            VmEffect::StopAcceptingEpochs => {
                 if let Some(sink) = &self.sink {
                     sink.close().await;
                 }
             }
 
-            VmEffect::MigrationProgress(progress) => self.progress = Some((progress, self.shared.wall.now())),
+            VmEffect::MigrationProgress(progress) => self.progress = Some((progress, self.shared.wall_clock.now())),
         }
     }
 
@@ -779,16 +780,21 @@ impl VmActor {
     }
 
     async fn launch(&mut self, from: GuestInitialState, generation: Generation) {
-        let devices = MigrationStandbyDevices { index: self.core.view().index, without: None };
+        let devices = MigrationStandbyDevices { index: self.core.view().index, omitted_device: None };
         self.launch_with(from, generation, devices).await;
     }
 
-    async fn launch_with(&mut self, from: GuestInitialState, generation: Generation, devices: MigrationStandbyDevices) {
+    async fn launch_with(
+        &mut self,
+        initial_state: GuestInitialState,
+        generation: Generation,
+        devices: MigrationStandbyDevices,
+    ) {
         let Some(spec) = self.spec.clone() else {
             return self.fail_later(VmEvent::MachineFailed("the VM's specification is missing".into()));
         };
-        if from == GuestInitialState::Kept
-            && let Some(kept) = self.shared.host.kept_guest(self.vm)
+        if initial_state == GuestInitialState::Kept
+            && let Some(kept) = self.shared.launcher.kept_guest(self.vm)
         {
             // The guest resumes, so its held output is released.
             self.console_log.send_replace(kept.full_log());
@@ -806,7 +812,7 @@ impl VmActor {
             generation,
             generation_id,
             dimm_slots,
-            from,
+            initial_state,
             offloads,
             events,
         });

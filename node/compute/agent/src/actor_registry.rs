@@ -65,22 +65,22 @@ pub(super) fn involves(state: &ClusterState, vm: VmId, node: NodeId) -> bool {
 
     let is_owner = vm.phase.owner().is_some_and(|owner| owner.node == node);
     let is_migrating = vm.phase.migration().is_some_and(|(_, from, to)| from.node == node || to.node == node);
-    let was_taken_over = vm.taken.is_some_and(|takeover| takeover.from.node == node);
+    let was_taken_over = vm.takeover.is_some_and(|takeover| takeover.previous_owner.node == node);
     vm.home == node || is_owner || is_migrating || vm.has_copy_on(node) || was_taken_over
 }
 
 /// True if the actor has a guest that has neither powered off nor been kept for the next daemon. It may be paused.
 fn has_live_guest(handle: &VmActorHandle) -> bool {
-    let VmActorStatus { activity, keep, .. } = *handle.status.borrow();
+    let VmActorStatus { activity, keep_status, .. } = *handle.status.borrow();
     let is_off =
         matches!(activity, VmRoleActivityKind::Idle | VmRoleActivityKind::Stopping | VmRoleActivityKind::Ending);
-    !is_off && keep != GuestPreservationStatus::Done
+    !is_off && keep_status != GuestPreservationStatus::Done
 }
 
 /// True if the actor has yet to keep its guest for the next daemon, or to refuse that.
 fn is_keep_pending(handle: &VmActorHandle) -> bool {
-    let VmActorStatus { keep, activity, .. } = *handle.status.borrow();
-    match keep {
+    let VmActorStatus { keep_status, activity, .. } = *handle.status.borrow();
+    match keep_status {
         GuestPreservationStatus::InProgress => true,
         GuestPreservationStatus::Done | GuestPreservationStatus::Refused => false,
         // The actor does not know of the request yet.
@@ -111,7 +111,7 @@ impl VmActorRegistry {
         // discard that one before it expires.
         let vms: Vec<VmId> = applied.borrow().state.vms.keys().copied().collect();
         for vm in vms {
-            if self.shared.host.kept_guest(vm).is_some() {
+            if self.shared.launcher.kept_guest(vm).is_some() {
                 self.ensure_actor(vm);
             }
         }
@@ -192,13 +192,13 @@ impl VmActorRegistry {
 
     /// The cost of lockstep for the guest of `vm` here.
     #[must_use]
-    pub fn cost(&self, vm: VmId) -> Option<EpochStats> {
+    pub fn epoch_stats(&self, vm: VmId) -> Option<EpochStats> {
         self.guest(vm).and_then(|guest| guest.cost())
     }
 
     /// The console output of the guest of `vm`.
     #[must_use]
-    pub fn log(&self, vm: VmId) -> Option<ConsoleLog> {
+    pub fn console_log(&self, vm: VmId) -> Option<ConsoleLog> {
         let handle = self.actors().get(&vm).cloned();
         handle.as_ref().map(VmActorHandle::log)
     }
@@ -207,7 +207,11 @@ impl VmActorRegistry {
     ///
     /// # Errors
     /// If no sample could be taken.
-    pub async fn sample(&self, vm: VmId, to: &PeerAddress) -> Result<MigrationForecastSample, VmRequestError> {
+    pub async fn sample_for_forecast(
+        &self,
+        vm: VmId,
+        to: &PeerAddress,
+    ) -> Result<MigrationForecastSample, VmRequestError> {
         let guest = self.guest(vm).ok_or(VmRequestError::Gone)?;
         let asked = Instant::now();
         self.shared.log.catch_up(READ_TIMEOUT).await.map_err(VmRequestError::Log)?;
@@ -240,17 +244,17 @@ impl VmActorRegistry {
         Ok(())
     }
 
-    /// Compares the secondary's copy of `vm` with the guest; [`Self::comparison`] returns the progress.
+    /// Compares the secondary's copy of `vm` with the guest; [`Self::verify_progress`] returns the progress.
     ///
     /// # Errors
     /// If the comparison cannot start.
-    pub async fn compare(&self, vm: VmId) -> Result<(), VmRequestError> {
+    pub async fn verify_secondary(&self, vm: VmId) -> Result<(), VmRequestError> {
         self.request(vm, |reply| VmActorMessage::Compare { reply }).await
     }
 
     /// The progress of comparing the copy of `vm`, if it runs here and a user asked for it.
     #[must_use]
-    pub fn comparison(&self, vm: VmId) -> Option<MemoryVerifyProgress> {
+    pub fn verify_progress(&self, vm: VmId) -> Option<MemoryVerifyProgress> {
         self.guest(vm).and_then(|guest| *guest.comparison()?.borrow())
     }
 
@@ -271,7 +275,7 @@ impl VmActorRegistry {
     /// # Errors
     /// If a measurement fails.
     pub async fn forecast_lockstep(&self, vm: VmId, to: &PeerAddress) -> Result<EpochForecast, VmRequestError> {
-        let sample = self.sample(vm, to).await?;
+        let sample = self.sample_for_forecast(vm, to).await?;
         let guest = self.guest(vm).ok_or(VmRequestError::Gone)?;
         // A separate task, because the caller may stop waiting and the guest must be resumed all the same.
         let halt = self.shared.tasks.spawn(async move { guest.measure_pause().await }).await??;
@@ -353,12 +357,12 @@ impl VmActorRegistry {
     /// secondary is left alone: the secondary takes over at the end. A guest without a lease stays paused, and gets to
     /// power off only if the quorum returns.
     pub async fn stop_guests(&self) {
-        self.shared.closing.cancel();
+        self.shared.stop_guests_and_exit.cancel();
         self.until_none(has_live_guest).await;
 
         // Without a majority the log cannot learn that they are off; the next incarnation of this daemon reports it.
         let done = self.until_none(|handle| {
-            handle.guest.borrow().is_some() && handle.status.borrow().keep != GuestPreservationStatus::Done
+            handle.guest.borrow().is_some() && handle.status.borrow().keep_status != GuestPreservationStatus::Done
         });
         if tokio::time::timeout(STOP_REPORT_TIMEOUT, done).await.is_err() {
             tracing::warn!("timed out recording that the guests have powered off");
@@ -383,9 +387,9 @@ impl VmActorRegistry {
     /// with a secondary is skipped: the secondary takes over at the end. `false`: some could not be kept, and still
     /// run.
     pub async fn keep_guests(&self) -> bool {
-        self.shared.keeping.cancel();
+        self.shared.keep_guests_and_exit.cancel();
         self.until_none(is_keep_pending).await;
-        !self.actors().values().any(|handle| handle.status.borrow().keep == GuestPreservationStatus::Refused)
+        !self.actors().values().any(|handle| handle.status.borrow().keep_status == GuestPreservationStatus::Refused)
     }
 
     /// Waits until `predicate` is false for every VM that only this node runs.

@@ -38,7 +38,7 @@ impl DaemonUptimeClock {
 
     /// The time of tokio's clock, which stops while the host is suspended, at which this clock will show `at`.
     #[must_use]
-    pub fn timer(&self, at: Millis) -> Instant {
+    pub fn to_instant(&self, at: Millis) -> Instant {
         self.started + Duration::from_millis(at).saturating_sub(self.time_suspended())
     }
 

@@ -46,16 +46,16 @@ async fn clock_includes_host_suspend_time() {
 async fn timer_fires_on_time_after_suspend() {
     let clock = DaemonUptimeClock::start_with(fake_suspend_time);
     let begun = Instant::now();
-    assert_eq!(clock.timer(90_000), begun + Duration::from_secs(90));
+    assert_eq!(clock.to_instant(90_000), begun + Duration::from_secs(90));
 
     advance(Duration::from_secs(20)).await;
     suspend(MINUTE);
 
-    tokio::time::sleep_until(clock.timer(90_000)).await;
+    tokio::time::sleep_until(clock.to_instant(90_000)).await;
     assert_eq!(clock.now(), 90_000);
     assert_eq!(Instant::now() - begun, Duration::from_secs(30));
     suspend(MINUTE);
-    assert!(clock.timer(90_000) <= Instant::now(), "what is over is due");
+    assert!(clock.to_instant(90_000) <= Instant::now(), "what is over is due");
 }
 
 /// The core's effects, given `clock`, when the host is suspended for a minute between gaining ownership and resuming
@@ -65,7 +65,7 @@ async fn granted_before_a_suspension(clock: DaemonUptimeClock) -> Effects {
     let vm = VmId(7);
     let mut core = VmCore::new(me, vm, VmTimeouts::default(), PreviousDaemonLeftovers::default());
     let seen = VmRecordForActor {
-        ready: true,
+        may_start: true,
         generation: Generation(4),
         phase: VmOwnershipPhase::Stopped { cause: VmStopCause::Operator },
         desired: DesiredVmState::Running,
@@ -73,24 +73,24 @@ async fn granted_before_a_suspension(clock: DaemonUptimeClock) -> Effects {
         home: me.node,
         autostart: true,
         failed_starts: 0,
-        cancel: false,
+        cancel_requested: false,
         migration_options: None,
         protection: Protection::None,
         pair: None,
         successor: None,
         unwanted_pair: None,
         migration_pending: false,
-        leases: true,
-        leases_in_migrations: true,
-        leased: false,
+        leases_supported: true,
+        migration_leases_supported: true,
+        committed_to_lease: false,
         yields_to_priority: false,
         takeover: None,
-        may_resign: true,
+        secondary_may_end_pair: true,
         owner_incarnation: None,
     };
     let asked = core.on(clock.now(), VmEvent::ViewUpdated(VmReplicatedState { index: 100, vm: Some(seen) }));
     let [VmEffect::Propose { ticket, .. }] = asked[..] else { panic!("no claim: {asked:?}") };
-    let answer = VmEvent::ProposalApplied { ticket, index: 101, outcome: ApplyOutcome::Owned(Generation(5)) };
+    let answer = VmEvent::ProposalApplied { ticket, index: 101, outcome: ApplyOutcome::NewGeneration(Generation(5)) };
     let launched = core.on(clock.now(), answer);
     assert!(launched.iter().any(|effect| matches!(effect, VmEffect::Launch { .. })), "{launched:?}");
     advance(Duration::from_secs(1)).await;
@@ -108,7 +108,7 @@ fn resumes_guest(effects: &Effects) -> bool {
 async fn ownership_is_reconfirmed_after_host_suspend() {
     let effects = granted_before_a_suspension(DaemonUptimeClock::start_with(fake_suspend_time)).await;
     assert!(!resumes_guest(&effects), "{effects:?}");
-    assert!(effects.iter().any(|effect| matches!(effect, VmEffect::Confirm { .. })), "{effects:?}");
+    assert!(effects.iter().any(|effect| matches!(effect, VmEffect::ConfirmView { .. })), "{effects:?}");
 }
 
 /// Negative control: a clock that stops during suspend.

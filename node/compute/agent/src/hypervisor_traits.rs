@@ -49,7 +49,7 @@ pub enum HotplugError {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GuestResourceUsage {
     /// The machine's process. Counters restart with each.
-    pub process: i32,
+    pub pid: i32,
     /// CPU time of its threads.
     pub cpu_time: Duration,
     /// Guest memory that is allocated on the host.
@@ -84,20 +84,20 @@ pub struct KeptGuestInfo {
     /// The generation under which it ran last. Only the owner at the following generation can continue with it.
     pub generation: Generation,
     /// Its console output, as far as it may be shown.
-    pub log: ConsoleLog,
+    pub console: ConsoleLog,
     /// Later output that was held for a secondary. It may be shown once the log has decided that this guest resumes,
     /// rather than the secondary's.
-    pub held: Vec<u8>,
+    pub held_console: Vec<u8>,
     /// When it was paused, by the host's monotonic clock; `None` if an older version kept it.
-    pub since: Option<Duration>,
+    pub paused_at: Option<Duration>,
 }
 
 impl KeptGuestInfo {
     /// All console output, for a guest that resumes.
     #[must_use]
     pub fn full_log(self) -> ConsoleLog {
-        let ConsoleLog { start, mut bytes } = self.log;
-        bytes.extend(self.held);
+        let ConsoleLog { start, mut bytes } = self.console;
+        bytes.extend(self.held_console);
         ConsoleLog { start, bytes }
     }
 }
@@ -115,7 +115,7 @@ pub struct GuestLaunchRequest {
     /// Its slots for more memory.
     pub dimm_slots: DimmSlots,
     /// The initial state of the guest.
-    pub from: GuestInitialState,
+    pub initial_state: GuestInitialState,
     /// Its NICs offer checksum and segmentation offload. It can then only migrate to nodes that offer them too.
     pub offloads: bool,
     /// The receiver of its events.
@@ -374,8 +374,9 @@ mod tests {
 
     #[test]
     fn held_output_is_shown_after_resume() {
-        let log = ConsoleLog { start: 7, bytes: b"login: ".to_vec() };
-        let kept = KeptGuestInfo { generation: Generation(5), log, held: b"root\n".to_vec(), since: None };
+        let console = ConsoleLog { start: 7, bytes: b"login: ".to_vec() };
+        let kept =
+            KeptGuestInfo { generation: Generation(5), console, held_console: b"root\n".to_vec(), paused_at: None };
         let full = kept.full_log();
         assert_eq!((full.start, full.bytes.as_slice()), (7, b"login: root\n".as_slice()));
     }

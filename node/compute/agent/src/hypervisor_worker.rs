@@ -150,7 +150,7 @@ impl HypervisorWorkerState {
                 let Some(vm) = self.vm_as_of(request.vm, devices.index).await else { return };
                 request.generation_id = vm.generation_id;
                 request.dimm_slots = vm.dimm_slots();
-                request.spec = match devices.without {
+                request.spec = match devices.omitted_device {
                     Some(device) => vm.spec.without_device(&device),
                     None => vm.spec,
                 };
@@ -203,7 +203,7 @@ impl HypervisorWorkerState {
     /// Replaces the machine, and reports the result to the actor.
     async fn launch(&mut self, number: u64, request: GuestLaunchRequest, reports: mpsc::Receiver<GuestEvent>) {
         let vm = request.vm;
-        let origin = request.from;
+        let origin = request.initial_state;
         // A machine that passes its memory on is not destroyed here: it ends when it steps down.
         let predecessor = if origin == GuestInitialState::SameMemory { self.guest.take() } else { None };
         self.destroy().await;
@@ -234,7 +234,7 @@ impl HypervisorWorkerState {
         request: GuestLaunchRequest,
         predecessor: Option<Arc<dyn Guest>>,
     ) -> GuestResult<Arc<dyn Guest>> {
-        match request.from {
+        match request.initial_state {
             GuestInitialState::SameMemory => {
                 let predecessor = predecessor.ok_or_else(|| ReplicatedGuestError::new("its machine is gone"))?;
                 failpoints::at(Failpoint::StepDown).await;
@@ -328,13 +328,13 @@ async fn run_job(guest: Arc<dyn Guest>, job: HypervisorJob) -> Option<VmEvent> {
         }
         HypervisorJob::Throttle(percent) => match guest.throttle(percent).await {
             Ok(()) => None,
-            Err(error) => Some(VmEvent::NotThrottled(error.to_string())),
+            Err(error) => Some(VmEvent::ThrottleFailed(error.to_string())),
         },
         HypervisorJob::Load(state, since) => {
             guest.set_paused_since(since);
             failpoints::at(Failpoint::Load).await;
             match guest.load(state).await {
-                Ok(()) => Some(VmEvent::Loaded),
+                Ok(()) => Some(VmEvent::DeviceStateLoaded),
                 Err(error) => Some(VmEvent::LoadFailed(error.to_string())),
             }
         }
@@ -343,7 +343,7 @@ async fn run_job(guest: Arc<dyn Guest>, job: HypervisorJob) -> Option<VmEvent> {
             let kept = guest.keep(generation).await;
             failpoints::at(Failpoint::Left).await;
             match kept {
-                Ok(()) => Some(VmEvent::Kept),
+                Ok(()) => Some(VmEvent::GuestKept),
                 Err(error) => {
                     tracing::warn!(%error, "cannot keep the guest for the next daemon");
                     Some(VmEvent::KeepFailed(error.to_string()))

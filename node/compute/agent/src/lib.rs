@@ -73,24 +73,24 @@ pub struct VmActorSharedContext {
     /// This incarnation of the node's daemon.
     pub me: Owner,
     /// Creates machines.
-    pub host: Arc<dyn hypervisor_traits::GuestLauncher>,
+    pub launcher: Arc<dyn hypervisor_traits::GuestLauncher>,
     pub log: Arc<dyn ReplicatedLog>,
     /// Connections to other nodes.
     pub endpoint: QuicEndpoint,
     /// The rate limit for all bulk traffic of this node.
-    pub bulk: Arc<BandwidthBudget>,
+    pub bulk_bandwidth: Arc<BandwidthBudget>,
     /// The limit on concurrent boots.
-    pub boots: BootLimit,
+    pub boot_limit: BootLimit,
     /// Markers that prove a standby never ran.
     pub markers: GuestNeverRanMarkers,
     /// The time limits of the cores.
-    pub limits: VmTimeouts,
+    pub timeouts: VmTimeouts,
     /// Tracks the tasks of all actors.
     pub tasks: TaskTracker,
     /// The clock of the cores.
     pub clock: DaemonUptimeClock,
     /// Wall-clock time, for log entries and display.
-    pub wall: WallClock,
+    pub wall_clock: WallClock,
     /// Changes whenever the API's view of the VMs changes.
     pub changes: watch::Sender<u64>,
     /// Generates IDs.
@@ -98,9 +98,9 @@ pub struct VmActorSharedContext {
     /// Leases of guests that may only run while the leader responds.
     pub leases: GuestLeases,
     /// Cancelled when the daemon is to exit after its guests have stopped.
-    pub closing: CancellationToken,
+    pub stop_guests_and_exit: CancellationToken,
     /// Cancelled when the daemon is to exit and keep its guests for the next incarnation.
-    pub keeping: CancellationToken,
+    pub keep_guests_and_exit: CancellationToken,
 }
 
 impl VmActorSharedContext {
@@ -119,7 +119,7 @@ impl VmActorSharedContext {
         let now = Arc::new(move || clock.now());
         ReplicationServices {
             endpoint: self.endpoint.for_purpose(purpose),
-            bulk: self.bulk.clone(),
+            bulk_bandwidth: self.bulk_bandwidth.clone(),
             tasks: self.tasks.clone(),
             now,
         }

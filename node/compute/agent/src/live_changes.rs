@@ -79,9 +79,9 @@ impl VmActorRegistry {
     /// for the log.
     async fn running_guest(&self, vm: VmId) -> Result<(Generation, Arc<dyn Guest>), VmRequestError> {
         let mut status = self.watch(vm).ok_or(VmRequestError::NotReady)?;
-        let gate_opens = status.wait_for(|status| status.gate.is_some());
+        let gate_opens = status.wait_for(|status| status.gate_open_for.is_some());
         let gate = match tokio::time::timeout(RESUME_TIMEOUT, gate_opens).await {
-            Ok(Ok(status)) => status.gate,
+            Ok(Ok(status)) => status.gate_open_for,
             Ok(Err(_)) | Err(_) => None,
         };
 
@@ -156,7 +156,7 @@ impl VmActorRegistry {
     ///
     /// # Errors
     /// The guest does not run here, or its agent does not answer.
-    pub async fn probe(&self, vm: VmId, probe: &GuestProbe) -> Result<GuestProbeReply, GuestAgentError> {
+    pub async fn probe_guest_agent(&self, vm: VmId, probe: &GuestProbe) -> Result<GuestProbeReply, GuestAgentError> {
         self.guest(vm).ok_or(GuestAgentError::Closed)?.probe(probe).await
     }
 
@@ -168,7 +168,7 @@ impl VmActorRegistry {
         let lock = self.actors().get(&vm).map(|handle| handle.quiesce_lock.clone()).ok_or(VmRequestError::NotReady)?;
         let guard = lock_quiesce(lock).await?;
 
-        let runs = self.status(vm).is_some_and(|status| status.gate.is_some());
+        let runs = self.status(vm).is_some_and(|status| status.gate_open_for.is_some());
         if !runs {
             return Err(VmRequestError::NotReady);
         }

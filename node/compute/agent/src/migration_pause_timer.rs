@@ -25,7 +25,7 @@ impl MigrationPauseTimer {
     pub(super) fn on_effect(&mut self, effect: &VmEffect) {
         let now = Some(Instant::now());
         match effect {
-            VmEffect::Load => self.loading = now,
+            VmEffect::LoadDeviceState => self.loading = now,
             VmEffect::Propose { command, .. } if matches!(**command, Command::Vm(VmCommand::Switchover { .. })) => {
                 self.proposed = now
             }
@@ -59,9 +59,9 @@ impl MigrationPauseTimer {
             }
             VmEvent::AllReceived { report, .. } => {
                 self.received = Some((Instant::now(), report.pause_ms));
-                self.parts = report.parts;
+                self.parts = report.pause_breakdown;
             }
-            VmEvent::Loaded => end_phase(&mut self.loading, &mut self.parts.load_us),
+            VmEvent::DeviceStateLoaded => end_phase(&mut self.loading, &mut self.parts.load_us),
             VmEvent::Resumed => end_phase(&mut self.resuming, &mut self.parts.resume_us),
             _ => {}
         }
@@ -110,18 +110,19 @@ mod tests {
     async fn phases_are_timed_from_effect_to_event() {
         let wait = |ms| tokio::time::sleep(Duration::from_millis(ms));
         let mut timer = MigrationPauseTimer::default();
-        let parts = MigrationPauseBreakdown { stop_us: 1_000, pages_us: 2_000, save_us: 3_000, ..Default::default() };
-        let report = MigrationReport { pause_ms: 6, parts, ..MigrationReport::default() };
+        let pause_breakdown =
+            MigrationPauseBreakdown { stop_us: 1_000, pages_us: 2_000, save_us: 3_000, ..Default::default() };
+        let report = MigrationReport { pause_ms: 6, pause_breakdown, ..MigrationReport::default() };
         timer.on_event(&VmEvent::AllReceived { report, at: 0 }, false);
-        timer.on_effect(&VmEffect::Load);
+        timer.on_effect(&VmEffect::LoadDeviceState);
         wait(10).await;
-        timer.on_event(&VmEvent::Loaded, false);
+        timer.on_event(&VmEvent::DeviceStateLoaded, false);
         timer.on_effect(&VmEffect::CommitToRun { op: pollux_state::id::OpId([1; 16]) });
         wait(3).await;
         timer.on_event(&VmEvent::Resumed, false);
         wait(100).await;
 
-        assert_eq!(timer.parts(), MigrationPauseBreakdown { load_us: 10_000, resume_us: 3_000, ..parts });
+        assert_eq!(timer.parts(), MigrationPauseBreakdown { load_us: 10_000, resume_us: 3_000, ..pause_breakdown });
         assert_eq!(timer.downtime().map(|downtime| downtime.until_ms(Instant::now())), Some(6 + 113));
     }
 }

@@ -49,10 +49,10 @@ impl OutageTimer {
             return;
         }
 
-        let Some((at, noticed_ms)) = self.lost.take() else { return };
+        let Some((at, detection_ms)) = self.lost.take() else { return };
         // If this node has not got the VM, there was no takeover, and no outage ends here.
         if owns {
-            let parts = OutageBreakdown { noticed_ms, decided_ms: ms(at.elapsed()), ..OutageBreakdown::default() };
+            let parts = OutageBreakdown { detection_ms, decision_ms: ms(at.elapsed()), ..OutageBreakdown::default() };
             self.decided = Some(FailoverToThisNode { at: Instant::now(), boots: false, parts });
         }
     }
@@ -60,7 +60,7 @@ impl OutageTimer {
     /// The VM has no owner. `silence` is the leader's measurement, if this node is to restart the VM of an unresponsive
     /// host.
     pub(super) fn on_unowned(&mut self, silence: Option<MeasuredHaRestartDelays>) {
-        let Some(MeasuredHaRestartDelays { noticed_ms, decided_ms }) = silence else {
+        let Some(MeasuredHaRestartDelays { detection_ms, decision_ms }) = silence else {
             self.decided = None;
             return;
         };
@@ -69,14 +69,14 @@ impl OutageTimer {
         if self.decided.is_some_and(|failover| failover.boots) {
             return;
         }
-        let parts = OutageBreakdown { noticed_ms: Some(noticed_ms), decided_ms, ..OutageBreakdown::default() };
+        let parts = OutageBreakdown { detection_ms: Some(detection_ms), decision_ms, ..OutageBreakdown::default() };
         self.decided = Some(FailoverToThisNode { at: Instant::now(), boots: true, parts });
     }
 
     /// The guest is running. `None` if that ends no outage.
     pub(super) fn on_resumed(&mut self) -> Option<OutageAwaitingTraffic> {
         let FailoverToThisNode { at, boots, mut parts } = self.decided.take()?;
-        parts.started_ms = ms(at.elapsed());
+        parts.startup_ms = ms(at.elapsed());
         Some(OutageAwaitingTraffic { since: Instant::now(), boots, parts })
     }
 }
@@ -98,13 +98,13 @@ impl OutageAwaitingTraffic {
         }
 
         let limit = if boots { BOOT_TIMEOUT } else { FIRST_FRAME_TIMEOUT };
-        let heard_ms = match timeout(limit, guest.first_frame()).await {
+        let first_frame_ms = match timeout(limit, guest.first_frame()).await {
             Ok(at) => Some(ms(at.saturating_duration_since(since))),
             Err(_) if boots => return None,
             // A guest that has resumed may have nothing to send.
             Err(_) => None,
         };
-        Some(OutageBreakdown { heard_ms, ..parts })
+        Some(OutageBreakdown { first_frame_ms, ..parts })
     }
 }
 
@@ -131,7 +131,10 @@ mod tests {
         timer.update(false, true);
 
         let parts = timer.on_resumed().expect("an outage ends").parts;
-        assert_eq!(parts, OutageBreakdown { noticed_ms: Some(400), decided_ms: 19, started_ms: 4, heard_ms: None });
+        assert_eq!(
+            parts,
+            OutageBreakdown { detection_ms: Some(400), decision_ms: 19, startup_ms: 4, first_frame_ms: None }
+        );
         assert!(timer.on_resumed().is_none(), "a later pause is no outage");
     }
 
@@ -147,7 +150,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_restart_is_measured_from_its_first_attempt() {
-        let silence = Some(MeasuredHaRestartDelays { noticed_ms: 3_100, decided_ms: 700 });
+        let silence = Some(MeasuredHaRestartDelays { detection_ms: 3_100, decision_ms: 700 });
         let mut timer = OutageTimer::default();
         timer.on_unowned(None);
         timer.on_unowned(silence);
@@ -156,7 +159,7 @@ mod tests {
         timer.on_unowned(silence);
         advance(200 * MS).await;
         let parts = timer.on_resumed().expect("an outage ends").parts;
-        assert_eq!((parts.noticed_ms, parts.decided_ms, parts.started_ms), (Some(3_100), 700, 1_200));
+        assert_eq!((parts.detection_ms, parts.decision_ms, parts.startup_ms), (Some(3_100), 700, 1_200));
 
         timer.on_unowned(silence);
         timer.on_unowned(None);

@@ -64,7 +64,7 @@ pub struct KeptGuestStoreConfig {
     /// The directory with their metadata.
     pub dir: PathBuf,
     /// The current boot of this host.
-    pub boot: String,
+    pub boot_id: String,
     /// Time for which they wait.
     pub wait: Duration,
     /// The generation at which this incarnation may resume a VM kept at the given one

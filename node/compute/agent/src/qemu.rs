@@ -166,13 +166,13 @@ impl GuestLauncher for QemuGuestLauncher {
     async fn launch(&self, mut request: GuestLaunchRequest) -> GuestResult<Arc<dyn Guest>> {
         let factory = &self.factory;
         // A guest kept by an earlier daemon must never resume after another machine of its VM.
-        if request.from != GuestInitialState::Kept {
+        if request.initial_state != GuestInitialState::Kept {
             factory.forget(request.vm).await?;
         }
 
-        let may_reuse = request.from == GuestInitialState::RetainedMemory;
+        let may_reuse = request.initial_state == GuestInitialState::RetainedMemory;
         let reused = if may_reuse { factory.take_retained_memory(&request) } else { None };
-        let has_memory = reused.is_some() || request.from == GuestInitialState::Kept;
+        let has_memory = reused.is_some() || request.initial_state == GuestInitialState::Kept;
         if let Some(retained) = factory.retained.get()
             && !has_memory
             && vm_admission_check::memory_blocker(&request.spec, 0).is_some()
@@ -186,8 +186,8 @@ impl GuestLauncher for QemuGuestLauncher {
         }
         // No retained memory is reused, so a secondary starts from an empty standby.
         factory.discard_retained_memory(request.vm);
-        if request.from == GuestInitialState::RetainedMemory {
-            request.from = GuestInitialState::Standby;
+        if request.initial_state == GuestInitialState::RetainedMemory {
+            request.initial_state = GuestInitialState::Standby;
         }
         let (memory, kept_state) = factory.prepare_memory(&request).await?;
         factory.launch(request, memory, kept_state).await
@@ -297,7 +297,7 @@ impl QemuMachineFactory {
         &self,
         request: &GuestLaunchRequest,
     ) -> GuestResult<(Arc<GuestMemory>, Option<KeptDeviceState>)> {
-        if request.from != GuestInitialState::Kept {
+        if request.initial_state != GuestInitialState::Kept {
             let bytes = video_memory_copy::memory_file_bytes(&request.spec);
             let memory = GuestMemory::create(&request.spec.name, bytes).map_err(error_context("its memory"))?;
             return Ok((Arc::new(memory), None));
@@ -361,11 +361,11 @@ impl QemuMachineFactory {
             nics.push(nic_fd);
         }
 
-        let boots = request.from == GuestInitialState::Boot;
+        let boots = request.initial_state == GuestInitialState::Boot;
         let role = if boots { QemuLaunchPurpose::Fresh } else { QemuLaunchPurpose::Incoming };
         let (machine, agent) = self.start(request, memory, role, nics, sockets, group).await?;
 
-        if request.from == GuestInitialState::Standby {
+        if request.initial_state == GuestInitialState::Standby {
             // The source sends only pages that were ever written. A QEMU that waits for a state leaves the others
             // empty, and this does not rely on it.
             if let Err(error) = zero_memory(memory).await {

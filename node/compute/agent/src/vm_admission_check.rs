@@ -108,9 +108,11 @@ impl QemuGuestLauncher {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmNetworkWarnings {
     /// Reasons why frames do not leave the host, by bridge.
-    pub cut_off: BTreeMap<String, String>,
+    #[serde(rename = "cut_off")]
+    pub uplink_problems: BTreeMap<String, String>,
     /// Initial forwarding delay of the VM's bridges, in milliseconds.
-    pub held_back_ms: u64,
+    #[serde(rename = "held_back_ms")]
+    pub forward_delay_ms: u64,
 }
 
 impl VmNetworkWarnings {
@@ -124,15 +126,15 @@ impl VmNetworkWarnings {
             match rtnl_lock_offload::run(move || pollux_net::check_uplink(&name, &vlans)).await {
                 Ok(UplinkStatus { problem, forward_delay_ms }) => {
                     if let Some(why) = problem {
-                        warnings.cut_off.insert(bridge.clone(), why.to_string());
+                        warnings.uplink_problems.insert(bridge.clone(), why.to_string());
                     }
-                    warnings.held_back_ms = warnings.held_back_ms.max(forward_delay_ms);
+                    warnings.forward_delay_ms = warnings.forward_delay_ms.max(forward_delay_ms);
                 }
                 Err(error) => tracing::debug!(bridge, %error, "cannot determine the uplinks of a bridge"),
             }
 
             if let Some(why) = check_firewall(bridge).await {
-                warnings.cut_off.insert(bridge.clone(), why.to_string());
+                warnings.uplink_problems.insert(bridge.clone(), why.to_string());
             }
         }
         warnings

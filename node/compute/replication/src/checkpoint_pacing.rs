@@ -18,7 +18,7 @@ const PAUSE_PER_IDLE: u32 = 2;
 const CREDIT_US_MAX: i64 = 100_000;
 /// A longer pause is an outlier, unless the last `RECENT_PAUSES` were all that long, as those of a very large guest
 /// are.
-const OUTLIER: Duration = Duration::from_millis(50);
+const OUTLIER_PAUSE: Duration = Duration::from_millis(50);
 const RECENT_PAUSES: usize = 8;
 
 /// Minimum time between two pauses of a fully busy guest, given the length of the first.
@@ -42,26 +42,26 @@ pub(crate) fn busiest_vcpu(before: &[Duration], now: &[Duration]) -> Option<Dura
 pub(crate) struct CheckpointPacer {
     credit_us: i64,
     /// The last pauses, newest first.
-    recent: [Duration; RECENT_PAUSES],
+    recent_pauses: [Duration; RECENT_PAUSES],
 }
 
 impl CheckpointPacer {
     /// Records that the guest ran for `ran`, was busy for `busy` of that, and was then paused. Returns the charged part
     /// of the pause.
     pub(crate) fn record_pause(&mut self, ran: Duration, busy: Option<Duration>, paused: Duration) -> Duration {
-        self.recent.rotate_right(1);
-        self.recent[0] = paused;
+        self.recent_pauses.rotate_right(1);
+        self.recent_pauses[0] = paused;
         // A busy guest must run for a multiple of the charge before its next pause, and its output is held meanwhile.
-        // So a single long pause, as on a busy host, counts only up to `OUTLIER`. If all recent pauses were longer,
-        // that is normal for this guest, and the shortest of them is the cap.
-        let shortest = self.recent.into_iter().fold(paused, Duration::min);
-        let charged = paused.min(shortest.max(OUTLIER));
+        // So a single long pause, as on a busy host, counts only up to `OUTLIER_PAUSE`. If all recent pauses were
+        // longer, that is normal for this guest, and the shortest of them is the cap.
+        let shortest = self.recent_pauses.into_iter().fold(paused, Duration::min);
+        let charged = paused.min(shortest.max(OUTLIER_PAUSE));
         self.credit_us = self.credit_after(ran, busy) - signed_micros(charged);
         charged
     }
 
     /// The minimum remaining run time, `ran` after its last pause. Zero: it may be paused.
-    pub(crate) fn wait(&self, ran: Duration, busy: Option<Duration>) -> Duration {
+    pub(crate) fn remaining_run_time(&self, ran: Duration, busy: Option<Duration>) -> Duration {
         let debt = Duration::from_micros(self.credit_after(ran, busy).min(0).unsigned_abs());
         // Assume the best case: it is idle meanwhile.
         debt / PAUSE_PER_IDLE
@@ -94,8 +94,8 @@ mod tests {
         while time < 60 * SECOND {
             let mut ran = Duration::from_millis(1);
             let busy = |ran: Duration| percent.map(|percent| ran * percent / 100);
-            while !pacer.wait(ran, busy(ran)).is_zero() {
-                ran += pacer.wait(ran, busy(ran)).max(Duration::from_micros(100));
+            while !pacer.remaining_run_time(ran, busy(ran)).is_zero() {
+                ran += pacer.remaining_run_time(ran, busy(ran)).max(Duration::from_micros(100));
             }
             pacer.record_pause(ran, busy(ran), PAUSE);
             time += ran + PAUSE;
@@ -116,7 +116,7 @@ mod tests {
         let mut pacer = CheckpointPacer::default();
         pacer.record_pause(60 * SECOND, Some(Duration::ZERO), PAUSE);
         let mut burst = 0;
-        while pacer.wait(Duration::ZERO, None).is_zero() {
+        while pacer.remaining_run_time(Duration::ZERO, None).is_zero() {
             pacer.record_pause(Duration::ZERO, None, PAUSE);
             burst += 1;
         }
@@ -126,17 +126,17 @@ mod tests {
     #[test]
     fn a_stall_does_not_hold_output_for_five_times_as_long() {
         let mut pacer = CheckpointPacer::default();
-        let ran = interval(OUTLIER);
+        let ran = interval(OUTLIER_PAUSE);
         for _ in 1..RECENT_PAUSES {
-            assert_eq!(pacer.record_pause(ran, None, SECOND), OUTLIER);
-            assert_eq!(pacer.wait(ran, None), Duration::ZERO);
+            assert_eq!(pacer.record_pause(ran, None, SECOND), OUTLIER_PAUSE);
+            assert_eq!(pacer.remaining_run_time(ran, None), Duration::ZERO);
         }
     }
 
     #[test]
     fn pauses_that_are_always_long_are_charged_in_full() {
         let mut pacer = CheckpointPacer::default();
-        let long = 6 * OUTLIER;
+        let long = 6 * OUTLIER_PAUSE;
         let charged = [long; RECENT_PAUSES].map(|pause| pacer.record_pause(interval(pause), None, pause));
         assert_eq!(charged.last(), Some(&long));
         assert_eq!(pacer.record_pause(interval(long), None, 5 * SECOND), long);

@@ -100,7 +100,7 @@ async fn read(mut recv: RecvStream, sender: &mpsc::Sender<Result<QueuedMessage>>
         contact.send_replace(Instant::now());
 
         // Heartbeats have no content to queue.
-        if matches!(received, Ok(QueuedMessage { message: MessageToTarget::Alive, .. })) {
+        if matches!(received, Ok(QueuedMessage { message: MessageToTarget::Heartbeat, .. })) {
             continue;
         }
         let failed = received.is_err();
@@ -120,16 +120,16 @@ async fn with_state(
     let (state_bytes, packed_bytes) = match &message {
         MessageToTarget::Complete { state_bytes, packed_bytes, .. }
         | MessageToTarget::Epoch { state_bytes, packed_bytes, .. }
-        | MessageToTarget::Last { state_bytes, packed_bytes, .. }
-        | MessageToTarget::Trial { state_bytes, packed_bytes, .. } => (*state_bytes, *packed_bytes),
+        | MessageToTarget::FinalState { state_bytes, packed_bytes, .. }
+        | MessageToTarget::TrialLoad { state_bytes, packed_bytes, .. } => (*state_bytes, *packed_bytes),
         MessageToTarget::Abandon { .. }
         | MessageToTarget::RoundEnd { .. }
         | MessageToTarget::Console { .. }
         | MessageToTarget::BeginEpochs
-        | MessageToTarget::Alive
-        | MessageToTarget::Regrouped
+        | MessageToTarget::Heartbeat
+        | MessageToTarget::PairChanged
         | MessageToTarget::Digests { .. }
-        | MessageToTarget::Refit(_)
+        | MessageToTarget::RebuildStandby(_)
         | MessageToTarget::HandOff { .. } => return Ok(QueuedMessage { message, state: Bytes::new(), _permit: None }),
     };
     // Waits until the previous state has left the queue.

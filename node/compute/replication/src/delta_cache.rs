@@ -8,9 +8,9 @@ use pollux_wire::limits::PAGE_BYTES;
 const SLOTS: usize = 16_384;
 /// A page is sent as a difference if at most this many of its 8-byte words changed: half of them. Such a difference
 /// compresses well.
-const WORDS_MAX: usize = PAGE_BYTES / 8 / 2;
+const DELTA_WORDS_MAX: usize = PAGE_BYTES / 8 / 2;
 /// Marks an empty slot.
-const NONE: u64 = u64::MAX;
+const EMPTY_SLOT: u64 = u64::MAX;
 
 /// The form in which a page is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub(crate) enum PageEncoding {
 
 /// A direct-mapped cache of recently sent pages.
 pub(crate) struct PageDeltaCache {
-    /// The number of the page in each slot, or [`NONE`].
+    /// The number of the page in each slot, or [`EMPTY_SLOT`].
     numbers: Vec<u64>,
     /// Contents of all slots, allocated lazily: the kernel provides a page of memory when a slot is first written.
     contents: Vec<u8>,
@@ -35,7 +35,7 @@ impl Default for PageDeltaCache {
     fn default() -> Self {
         // A flat byte vector gets untouched zero pages from the kernel; a vector of page arrays would be written in
         // full.
-        Self { numbers: vec![NONE; SLOTS], contents: vec![0; SLOTS * PAGE_BYTES] }
+        Self { numbers: vec![EMPTY_SLOT; SLOTS], contents: vec![0; SLOTS * PAGE_BYTES] }
     }
 }
 
@@ -57,7 +57,7 @@ impl PageDeltaCache {
         let words = content.as_chunks::<8>().0.iter().zip(copy.as_chunks::<8>().0);
         match words.filter(|(new, old)| new != old).count() {
             0 => PageEncoding::Unchanged,
-            1..=WORDS_MAX => {
+            1..=DELTA_WORDS_MAX => {
                 // The first step leaves the delta in `content`, and the second applies it to the copy.
                 xor_into(content, copy);
                 xor_into(copy, content);
@@ -74,7 +74,7 @@ impl PageDeltaCache {
     pub(crate) fn invalidate(&mut self, page: u64) {
         let number = &mut self.numbers[slot_index(page)];
         if *number == page {
-            *number = NONE;
+            *number = EMPTY_SLOT;
         }
     }
 }

@@ -98,7 +98,7 @@ impl DirtyPageReader {
     }
 
     /// These pages count as written, too.
-    pub fn mark(&self, pages: PageSet) {
+    pub fn mark_dirty(&self, pages: PageSet) {
         add(&mut self.bitmaps.lock().unseen, pages);
     }
 
@@ -108,7 +108,7 @@ impl DirtyPageReader {
     }
 
     /// Adds the pages that were shared and not confirmed to `out`.
-    pub fn unconfirmed(&self, out: &mut PageSet) {
+    pub fn add_unconfirmed_to(&self, out: &mut PageSet) {
         let bitmaps = self.bitmaps.lock();
         for pages in [&bitmaps.unseen, &bitmaps.unconfirmed].into_iter().flatten() {
             out.union_with(pages);
@@ -231,7 +231,7 @@ mod tests {
             }
         }
         let mut out = PageSet::empty(PAGES);
-        reader.unconfirmed(&mut out);
+        reader.add_unconfirmed_to(&mut out);
         (0..PAGES).all(|page| here.get(&page) == there.get(&page) || out.contains(page))
     }
 

@@ -110,9 +110,9 @@ pub enum ReplicationError {
     // The primary: epochs.
     #[error(
         "it was paused for {percent} % of the time because it writes or sends more than the link carries, and the \
-         configured limit is {most} %"
+         configured limit is {percent_max} %"
     )]
-    ThrottleLimit { percent: u8, most: u8 },
+    ThrottleLimit { percent: u8, percent_max: u8 },
     #[error("the guest wrote {0} pages in one epoch, more than a secondary can stage")]
     EpochTooLarge(u64),
     #[error("the secondary takes {ms} ms to acknowledge an epoch, but the limit is {PAIR_FENCE_MS} ms")]

@@ -58,7 +58,7 @@ pub struct ReplicationServices {
     /// Connections to other nodes.
     pub endpoint: QuicEndpoint,
     /// The rate limit for all bulk traffic of this node.
-    pub bulk: Arc<BandwidthBudget>,
+    pub bulk_bandwidth: Arc<BandwidthBudget>,
     /// Tracks the tasks of all sessions.
     pub tasks: TaskTracker,
     /// The clock of the VM cores, in milliseconds.

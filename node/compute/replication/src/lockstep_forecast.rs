@@ -17,13 +17,14 @@ const BUFFER_BYTES_PER_S: f64 = 2e9;
 /// grow without end.
 const EPOCHS: usize = 30;
 /// The first copy is complete when the rest takes no longer than this, in milliseconds.
-const COPIED_MS: u64 = 100;
+const FINAL_ROUND_MS_MAX: u64 = 100;
 
 /// The expected epochs of a guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochForecast {
     /// Pause per epoch.
-    pub halted: Duration,
+    #[serde(rename = "halted")]
+    pub pause: Duration,
     /// Maximum output delay: the wait for the next pause, and then until the secondary has that epoch.
     pub delay: Duration,
     /// Part of the time in which the guest would run, in percent.
@@ -33,7 +34,8 @@ pub struct EpochForecast {
     /// Duration of the first copy, in milliseconds.
     pub copy_ms: u64,
     /// The reason why lockstep would fail.
-    pub stalls: Option<String>,
+    #[serde(rename = "stalls")]
+    pub failure_reason: Option<String>,
 }
 
 /// Simulates the epochs of a guest that is paused for `base_pause` per epoch even if it has written nothing.
@@ -53,10 +55,10 @@ pub fn simulate_epochs(sample: &MigrationForecastSample, base_pause: Duration) -
     // Pages of zeros cost almost nothing to send. The lower bound avoids a division by zero.
     let link = LinkSpeedEstimate::with_rate(link_bytes_per_s / (nonzero_share.max(0.001) * page_bytes));
 
-    // Per epoch, the guest runs for `run`, is `halted` while its dirty pages are copied to a buffer, and stays paused
+    // Per epoch, the guest runs for `run`, is `pause` while its dirty pages are copied to a buffer, and stays paused
     // for `throttled` if the link is too slow. Each epoch's size depends on the one before, so this repeats until the
     // figures settle.
-    let mut halted = base_pause;
+    let mut pause = base_pause;
     let mut transfer = Duration::ZERO;
     let mut run = Duration::ZERO;
     let mut dirty_pages = 0.0;
@@ -64,9 +66,9 @@ pub fn simulate_epochs(sample: &MigrationForecastSample, base_pause: Duration) -
     let mut max_run = Duration::MAX;
     for _ in 0..EPOCHS {
         // The guest runs for its share of time and until the last epoch has arrived, unless flow control ends that.
-        run = interval(halted).max(transfer.saturating_sub(throttled)).min(max_run.max(halted));
+        run = interval(pause).max(transfer.saturating_sub(throttled)).min(max_run.max(pause));
         dirty_pages = distinct_pages(dirty_rate, working_set, run.as_secs_f64());
-        halted = base_pause + Duration::from_secs_f64(dirty_pages * page_bytes / BUFFER_BYTES_PER_S);
+        pause = base_pause + Duration::from_secs_f64(dirty_pages * page_bytes / BUFFER_BYTES_PER_S);
         transfer = Duration::from_secs_f64(dirty_pages * nonzero_share * page_bytes / link_bytes_per_s);
         throttled = link.pause_time(run, dirty_pages as u64);
         max_run = link.max_run_time(run, dirty_pages as u64);
@@ -74,19 +76,19 @@ pub fn simulate_epochs(sample: &MigrationForecastSample, base_pause: Duration) -
 
     // The initial copy works like a migration. `true` allows throttling, as lockstep does for a guest that writes too
     // fast.
-    let MigrationEstimate { total_ms, .. } = estimate_migration(sample, COPIED_MS, true);
-    let period = halted + throttled + run;
+    let MigrationEstimate { total_ms, .. } = estimate_migration(sample, FINAL_ROUND_MS_MAX, true);
+    let period = pause + throttled + run;
     let epoch_bytes = dirty_pages * page_bytes;
     let wire_bytes = dirty_pages * nonzero_share * page_bytes * sample.wire_permille as f64 / 1000.0;
     // The secondary buffers each epoch until it is complete, and a larger one would end the pair.
     let is_too_large = epoch_bytes > STAGED_BYTES_MAX as f64;
     EpochForecast {
-        halted,
+        pause,
         delay: period,
         speed_percent: (100.0 * run.as_secs_f64() / period.as_secs_f64()).round() as u32,
         wire_bytes_per_s: (wire_bytes / period.as_secs_f64()) as u64,
         copy_ms: total_ms,
-        stalls: is_too_large.then(|| format!("it writes {} MiB within an epoch", epoch_bytes as u64 >> 20)),
+        failure_reason: is_too_large.then(|| format!("it writes {} MiB within an epoch", epoch_bytes as u64 >> 20)),
     }
 }
 
@@ -111,8 +113,8 @@ mod tests {
     #[test]
     fn idle_guest_pays_only_for_pauses() {
         let idle = simulate_epochs(&guest(0, 1), PAUSE);
-        assert_eq!((idle.halted, idle.speed_percent, idle.wire_bytes_per_s), (PAUSE, 83, 0));
-        assert_eq!((idle.delay, idle.stalls), (PAUSE * 6, None));
+        assert_eq!((idle.pause, idle.speed_percent, idle.wire_bytes_per_s), (PAUSE, 83, 0));
+        assert_eq!((idle.delay, idle.failure_reason), (PAUSE * 6, None));
     }
 
     #[test]
@@ -120,8 +122,8 @@ mod tests {
         let idle = simulate_epochs(&guest(0, 1), PAUSE);
         let busy = simulate_epochs(&guest(20_000, 50_000), PAUSE);
         assert!(busy.delay > idle.delay && busy.wire_bytes_per_s > 10_000_000, "{busy:?}");
-        assert_eq!(busy.stalls, None);
+        assert_eq!(busy.failure_reason, None);
         let wild = simulate_epochs(&guest(2_000_000, 260_000), PAUSE);
-        assert!(wild.speed_percent < 30 && wild.stalls.is_none(), "{wild:?}");
+        assert!(wild.speed_percent < 30 && wild.failure_reason.is_none(), "{wild:?}");
     }
 }

@@ -22,7 +22,7 @@ pub struct MemoryVerifyProgress {
     /// Pages of the guest.
     pub total: u64,
     /// Pages that differed.
-    pub differed: u64,
+    pub mismatched_pages: u64,
 }
 
 /// The peer sent checksums of pages beyond the guest's memory.
@@ -95,7 +95,7 @@ impl MemoryVerifier {
         let progress = &mut state.progress;
         // The count comes from the secondary, and must not move the position past the end of memory.
         progress.pages = (progress.pages + pages).min(progress.total);
-        progress.differed += differed;
+        progress.mismatched_pages += differed;
         Some(*progress)
     }
 }
@@ -184,7 +184,7 @@ mod tests {
             found.extend(differ);
         }
         assert_eq!(found, [2_100]);
-        let all = MemoryVerifyProgress { pages: 2_500, total: 2_500, differed: 1 };
+        let all = MemoryVerifyProgress { pages: 2_500, total: 2_500, mismatched_pages: 1 };
         assert_eq!(*verifier.state.lock(), ReplicatedRamVerifyState { progress: all, awaiting_reply: false });
         assert_eq!(verifier.begin(2_500), MemoryVerifyProgress { total: 2_500, ..Default::default() }, "it restarts");
         assert!(verifier.next_slice(&ours).is_some());

@@ -181,7 +181,7 @@ async fn send(
         index: 0,
         pages: populated.pages(),
         streams: STREAMS,
-        traces: None,
+        traced_pairs: None,
     };
 
     let header = cbor_record::encode(&BandwidthProbeHeader { pages: populated.pages() }, EncodedSizeLimit::Control)?;

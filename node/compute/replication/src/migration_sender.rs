@@ -50,17 +50,17 @@ struct MigrationSourceSession {
     guest: Arc<dyn ReplicableGuest>,
     header: ControlStreamHeader,
     to: PeerAddress,
-    background: PageSendLimiter,
+    background_limiter: PageSendLimiter,
     events: mpsc::Sender<VmEvent>,
     cancel: CancellationToken,
     connection: OnceLock<ReplicationStreams>,
     /// The pages that the next round sends.
-    pending: Mutex<PageSet>,
+    pending_pages: Mutex<PageSet>,
     reader: OnceLock<DirtyPageReader>,
     /// Number of frames that the target has reported to be in its memory.
-    delivered: watch::Sender<u64>,
+    delivered_frames: watch::Sender<u64>,
     /// Position up to which the target has the guest's console output.
-    console: AtomicU64,
+    console_sent: AtomicU64,
     /// `Complete` has been sent, or is about to be.
     handed_over: AtomicBool,
 }
@@ -71,9 +71,9 @@ impl MigrationSource {
     #[must_use]
     pub fn start(params: ReplicationSourceParams, bandwidth: Option<u64>) -> Self {
         let ReplicationSourceParams { services, guest, header, to, events } = params;
-        let pending = Mutex::new(PageSet::empty(header.pages));
+        let pending_pages = Mutex::new(PageSet::empty(header.pages));
         let session = Arc::new(MigrationSourceSession {
-            background: PageSendLimiter::background(&services, to, bandwidth),
+            background_limiter: PageSendLimiter::background(&services, to, bandwidth),
             services,
             guest,
             header,
@@ -81,10 +81,10 @@ impl MigrationSource {
             events,
             cancel: CancellationToken::new(),
             connection: OnceLock::new(),
-            pending,
+            pending_pages,
             reader: OnceLock::new(),
-            delivered: watch::Sender::new(0),
-            console: AtomicU64::new(0),
+            delivered_frames: watch::Sender::new(0),
+            console_sent: AtomicU64::new(0),
             handed_over: AtomicBool::new(false),
         });
         session.spawn(|session| async move {
@@ -111,11 +111,11 @@ impl MigrationSource {
         });
     }
 
-    /// Finds the pages written since the last scan. Reports `Scanned`.
+    /// Finds the pages written since the last scan. Reports `DirtyPagesScanned`.
     pub fn scan(&self) {
         self.session.spawn(|session| async move {
             match session.scan_pending().await {
-                Ok(pending_pages) => session.notify(VmEvent::Scanned { pending_pages }).await,
+                Ok(pending_pages) => session.notify(VmEvent::DirtyPagesScanned { pending_pages }).await,
                 Err(error) => session.report_lost(error).await,
             }
         });
@@ -170,7 +170,7 @@ impl MigrationSourceSession {
     async fn connect(&self) -> Result<RecvStream> {
         let reader = self.guest.track().await.map_err(ReplicationError::Tracking)?;
         self.reader.set(reader).map_err(|_| ReplicationError::AlreadyTracked)?;
-        *self.pending.lock().await = self.guest.populated().await?;
+        *self.pending_pages.lock().await = self.guest.populated().await?;
 
         failpoints::at(Failpoint::Connect).await;
         let (connection, replies) = ReplicationStreams::open(&self.services, &self.to, &self.header).await?;
@@ -184,8 +184,8 @@ impl MigrationSourceSession {
             match receive_message(&mut replies).await {
                 Ok(Some(MessageToSource::Ready)) => self.notify(VmEvent::PeerReady).await,
                 // This many batches of pages are in the target's memory. `deliver_round` waits for that.
-                Ok(Some(MessageToSource::Landed { frames })) => {
-                    self.delivered.send_replace(frames);
+                Ok(Some(MessageToSource::FramesApplied { frames })) => {
+                    self.delivered_frames.send_replace(frames);
                 }
                 Ok(Some(MessageToSource::Refused { reason })) => {
                     return self.notify(VmEvent::PeerRefused(format!("the target refused: {reason}"))).await;
@@ -193,13 +193,13 @@ impl MigrationSourceSession {
                 // These belong to lockstep.
                 Ok(Some(
                     MessageToSource::Acknowledged { .. }
-                    | MessageToSource::Compared { .. }
-                    | MessageToSource::Tried { .. }
-                    | MessageToSource::HasLast
+                    | MessageToSource::SliceCompared { .. }
+                    | MessageToSource::TrialEnded { .. }
+                    | MessageToSource::FinalStateReceived
                     | MessageToSource::RetainedMemory { .. }
-                    | MessageToSource::Differ { .. }
-                    | MessageToSource::Trying
-                    | MessageToSource::Refitted,
+                    | MessageToSource::DigestsCompared { .. }
+                    | MessageToSource::TrialStarted
+                    | MessageToSource::StandbyRebuilt,
                 )) => {}
                 // A target that has everything and closes in an orderly way has nothing more to say; the log decides.
                 Ok(None) if self.handed_over.load(Ordering::Acquire) => return,
@@ -209,7 +209,7 @@ impl MigrationSourceSession {
         }
     }
 
-    fn connected(&self) -> Result<&ReplicationStreams> {
+    fn streams(&self) -> Result<&ReplicationStreams> {
         self.connection.get().ok_or(ReplicationError::TargetNotConnected)
     }
 
@@ -239,17 +239,17 @@ impl MigrationSourceSession {
 
     /// Sends the pending pages and console output, and waits for the target to confirm the pages.
     async fn deliver_round(&self, round: u32, counters: &Arc<PrecopyRoundCounters>) -> Result<()> {
-        let mut delivered = self.delivered.subscribe();
-        self.send_pending(round, counters, &self.background).await?;
-        let connection = self.connected()?;
-        with_stall_timeout(&self.background, self.send_console(connection)).await?;
+        let mut delivered = self.delivered_frames.subscribe();
+        self.send_pending(round, counters, &self.background_limiter).await?;
+        let connection = self.streams()?;
+        with_stall_timeout(&self.background_limiter, self.send_console(connection)).await?;
 
         // Pages travel on other streams. The target replies to `RoundEnd` once it has this many page frames in memory.
         let frames = connection.frames().await;
         failpoints::at(Failpoint::Round).await;
         let end = MessageToTarget::RoundEnd { frames };
         let sending = async { send_message(&mut *connection.control.lock().await, &end).await };
-        with_stall_timeout(&self.background, sending).await?;
+        with_stall_timeout(&self.background_limiter, sending).await?;
 
         let delivery = delivered.wait_for(|delivered| *delivered >= frames);
         match tokio::time::timeout(Duration::from_millis(DELIVERY_TIMEOUT_MS), delivery).await {
@@ -262,9 +262,9 @@ impl MigrationSourceSession {
     /// Sends the console output that the target does not have yet.
     async fn send_console(&self, connection: &ReplicationStreams) -> Result<()> {
         let mut control = connection.control.lock().await;
-        let log = self.guest.log().since(self.console.load(Ordering::Relaxed));
+        let log = self.guest.log().since(self.console_sent.load(Ordering::Relaxed));
         let written = send_console(&mut control, &log).await?;
-        self.console.store(written, Ordering::Relaxed);
+        self.console_sent.store(written, Ordering::Relaxed);
         Ok(())
     }
 
@@ -276,15 +276,15 @@ impl MigrationSourceSession {
         counters: &Arc<PrecopyRoundCounters>,
         limiter: &PageSendLimiter,
     ) -> Result<()> {
-        let set = std::mem::replace(&mut *self.pending.lock().await, PageSet::empty(self.header.pages));
-        let streams = &self.connected()?.streams;
+        let set = std::mem::replace(&mut *self.pending_pages.lock().await, PageSet::empty(self.header.pages));
+        let streams = &self.streams()?.streams;
         let memory = self.guest.memory();
         page_stream::send(&self.services.tasks, &self.cancel, streams, round, set, memory, counters, limiter).await
     }
 
     /// Adds the pages written since the last scan to the pending ones. Returns the number of pending pages.
     async fn scan_pending(&self) -> Result<u64> {
-        let mut pending = self.pending.lock().await;
+        let mut pending = self.pending_pages.lock().await;
         let reader = self.reader.get().ok_or(ReplicationError::NotTracked)?;
         self.guest.scan(reader, &mut pending).await.map_err(ReplicationError::Scan)?;
         Ok(pending.len())
@@ -305,13 +305,13 @@ impl MigrationSourceSession {
         let counters = Arc::new(PrecopyRoundCounters::default());
         let sending = async {
             let sent = self.send_pending(round, &counters, &urgent).await;
-            report.parts.pages_us = micros(began.elapsed());
+            report.pause_breakdown.pages_us = micros(began.elapsed());
             sent
         };
         let saving = async {
             let started = Instant::now();
             let state = self.guest.save().await;
-            report.parts.save_us = micros(started.elapsed());
+            report.pause_breakdown.save_us = micros(started.elapsed());
             state
         };
         let (sent, state) = tokio::join!(sending, saving);
@@ -340,7 +340,7 @@ impl MigrationSourceSession {
 
     /// Sends `Complete` and the compressed device state, after which the target proposes the switchover.
     async fn send_complete(&self, report: MigrationReport, state_bytes: u64, packed: &[u8]) -> Result<()> {
-        let connection = self.connected()?;
+        let connection = self.streams()?;
         let frames = connection.frames().await;
         let complete = MessageToTarget::Complete { frames, state_bytes, packed_bytes: packed.len() as u64, report };
 

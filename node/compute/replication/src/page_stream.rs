@@ -106,7 +106,7 @@ impl PageSendLimiter {
 
     /// For the memory of a running guest: within a user's `bandwidth`, in bytes per second, and the node's limit.
     pub(crate) fn background(services: &ReplicationServices, to: PeerAddress, bandwidth: Option<u64>) -> Self {
-        let budgets = vec![Arc::new(BandwidthBudget::new(bandwidth)), services.bulk.clone()];
+        let budgets = vec![Arc::new(BandwidthBudget::new(bandwidth)), services.bulk_bandwidth.clone()];
         Self { budgets, starved_ms_max: DELIVERY_TIMEOUT_MS, ..Self::urgent(services, to) }
     }
 }
@@ -116,15 +116,22 @@ pub(crate) struct PageStream {
     send: SendStream,
     encoder: PageEncoder,
     buffers: PageFrameBufferPool,
-    fence: PageFrameFencingToken,
+    fencing_token: PageFrameFencingToken,
     frames: u64,
     pages: u64,
 }
 
 impl PageStream {
     pub(crate) fn new(send: SendStream, session: &ControlStreamHeader) -> Self {
-        let fence = PageFrameFencingToken { vm: session.vm, op: session.op, generation: session.generation };
-        Self { send, encoder: PageEncoder::new(), buffers: PageFrameBufferPool::default(), fence, frames: 0, pages: 0 }
+        let fencing_token = PageFrameFencingToken { vm: session.vm, op: session.op, generation: session.generation };
+        Self {
+            send,
+            encoder: PageEncoder::new(),
+            buffers: PageFrameBufferPool::default(),
+            fencing_token,
+            frames: 0,
+            pages: 0,
+        }
     }
 
     /// Frames sent so far.
@@ -184,7 +191,7 @@ impl PageStream {
         }
 
         let pages = self.encoder.pages();
-        let PageFrameFencingToken { vm, op: operation, generation } = self.fence;
+        let PageFrameFencingToken { vm, op: operation, generation } = self.fencing_token;
         // The receiver checks the stamp, to reject a frame of another session or one out of order (safety rule 4).
         let stamp = PageStreamPosition { vm, operation, generation, round, first_sequence: self.pages };
         if let Some(buffer) = self.buffers.take() {

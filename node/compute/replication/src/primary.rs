@@ -90,7 +90,7 @@ struct GuestRunSincePause {
     /// CPU time of its vCPUs at that pause.
     vcpu_times: Vec<Duration>,
     /// Length of that pause as [`CheckpointPacer`] charged it, excluding throttling.
-    paused: Duration,
+    last_pause: Duration,
     /// Time from sending that epoch to its acknowledgement.
     ack_time: Duration,
     /// Time after which it is paused again even without output.
@@ -103,8 +103,8 @@ struct GuestRunSincePause {
 struct EpochSchedule {
     link: LinkSpeedEstimate,
     pacer: CheckpointPacer,
-    meter: BackpressurePauseMeter,
-    /// The time up to which `meter` has counted.
+    backpressure_meter: BackpressurePauseMeter,
+    /// The time up to which `backpressure_meter` has counted.
     metered_until: Instant,
     run: GuestRunSincePause,
 }
@@ -114,12 +114,12 @@ impl EpochSchedule {
         Self {
             link,
             pacer: CheckpointPacer::default(),
-            meter: BackpressurePauseMeter::default(),
+            backpressure_meter: BackpressurePauseMeter::default(),
             metered_until: Instant::now(),
             run: GuestRunSincePause {
                 since: Instant::now(),
                 vcpu_times: guest.vcpu_times(),
-                paused: Duration::ZERO,
+                last_pause: Duration::ZERO,
                 ack_time: Duration::ZERO,
                 // Nothing has been measured yet, so the first epoch does not wait for output, and no write rate limits
                 // the run.
@@ -156,7 +156,7 @@ struct PrimarySession {
     services: ReplicationServices,
     guest: Arc<dyn ReplicableGuest>,
     /// Number of this secondary, counting all that the guest has had.
-    number: u64,
+    pair_number: u64,
     header: ControlStreamHeader,
     to: PeerAddress,
     events: mpsc::Sender<VmEvent>,
@@ -166,42 +166,42 @@ struct PrimarySession {
     lost: CancellationToken,
     connection: OnceCell<ReplicationStreams>,
     /// The log has recorded that the secondary protects the guest.
-    protects: watch::Sender<bool>,
+    is_protecting: watch::Sender<bool>,
     /// A user's limits.
-    limits: watch::Sender<LockstepPolicy>,
+    policy: watch::Sender<LockstepPolicy>,
     /// The secondary was asked to take over the guest.
-    offered: AtomicBool,
+    takeover_offered: AtomicBool,
     /// The core has been told that the secondary is lost, or will be.
     loss_reported: AtomicBool,
     /// The last epoch that the secondary acknowledged.
-    acknowledged: watch::Sender<u64>,
+    acknowledged_epoch: watch::Sender<u64>,
     /// Number of frames in the secondary's memory.
-    delivered: watch::Sender<u64>,
+    delivered_frames: watch::Sender<u64>,
     trial: watch::Sender<TrialStatus>,
     /// Number of epochs that were merged into the next one. The secondary does not count them.
-    merged: AtomicU64,
+    merged_epochs: AtomicU64,
     /// Position in the guest's console output up to which the secondary has it.
     console_sent: AtomicU64,
     /// The secondary's standby accepts pages.
-    ready: watch::Sender<bool>,
+    standby_ready: watch::Sender<bool>,
     verifier: MemoryVerifier,
     /// Pages that differ on the secondary, to be sent with the next epoch.
-    mismatched: Mutex<Vec<u64>>,
+    mismatched_pages: Mutex<Vec<u64>>,
     /// The number by which the guest's volumes know the epoch before this session's first.
     base_epoch: u64,
     /// For the initial copy.
-    background: PageSendLimiter,
+    background_limiter: PageSendLimiter,
     /// For epochs and control messages.
-    urgent: PageSendLimiter,
+    urgent_limiter: PageSendLimiter,
     /// All pages that were sent, and those of the round in progress.
     rounds: Mutex<InitialCopyPageCounts>,
     pair_change: PairChangeState,
-    retained: resync::RetainedOfferWatch,
+    retained_offer: resync::RetainedOfferWatch,
     /// Held while the secondary rebuilds its standby, or the guest is paused for a new pair.
     /// Lock order: this, then any other lock of the session or its connection.
     change_lock: tokio::sync::Mutex<()>,
     /// Changes when the secondary has that standby.
-    rebuilt: watch::Sender<()>,
+    standby_rebuilt: watch::Sender<()>,
 }
 
 /// Page counts of the initial copy, for display.
@@ -248,12 +248,12 @@ impl LockstepPrimary {
     /// The log has recorded that the secondary protects the guest: from the next epoch on, acknowledged output is
     /// released.
     pub fn set_protected(&self) {
-        self.session.protects.send_replace(true);
+        self.session.is_protecting.send_replace(true);
     }
 
     /// Applies these limits from here on.
-    pub fn set_limits(&self, limits: LockstepPolicy) {
-        self.session.limits.send_replace(limits);
+    pub fn set_policy(&self, limits: LockstepPolicy) {
+        self.session.policy.send_replace(limits);
     }
 
     /// False once the secondary is known to be lost.
@@ -271,7 +271,7 @@ impl LockstepPrimary {
     pub fn offer_takeover(&self, reason: &str) {
         // Set first: the secondary stops listening when it accepts, and `report_loss` must then give it time to take
         // over.
-        self.session.offered.store(true, Ordering::Release);
+        self.session.takeover_offered.store(true, Ordering::Release);
         let session = self.session.clone();
         let reason = reason.to_owned();
         self.session.services.spawn(async move {
@@ -298,15 +298,15 @@ impl PrimarySession {
         let ReplicationSourceParams { services, guest, mut header, to, events } = params;
         let cancel = CancellationToken::new();
         // A secondary with retained memory from one of these pairs needs only the pages written since.
-        header.traces = Some(guest.traces().iter().map(|(pair, _)| pair).collect());
+        header.traced_pairs = Some(guest.traces().iter().map(|(pair, _)| pair).collect());
 
         Self {
-            background: PageSendLimiter::background(&services, to, bandwidth),
-            urgent: PageSendLimiter::urgent(&services, to),
+            background_limiter: PageSendLimiter::background(&services, to, bandwidth),
+            urgent_limiter: PageSendLimiter::urgent(&services, to),
             services,
             // A release of held output names the secondaries that it covers by this number, so the number must exist
             // before anybody can ask for one.
-            number: guest.next_secondary_number(),
+            pair_number: guest.next_secondary_number(),
             guest,
             header,
             to,
@@ -315,24 +315,24 @@ impl PrimarySession {
             lost: cancel.child_token(),
             cancel,
             connection: OnceCell::new(),
-            protects: watch::Sender::new(false),
-            limits: watch::Sender::default(),
-            offered: AtomicBool::new(false),
+            is_protecting: watch::Sender::new(false),
+            policy: watch::Sender::default(),
+            takeover_offered: AtomicBool::new(false),
             loss_reported: AtomicBool::new(false),
-            acknowledged: watch::Sender::new(0),
-            delivered: watch::Sender::new(0),
+            acknowledged_epoch: watch::Sender::new(0),
+            delivered_frames: watch::Sender::new(0),
             trial: watch::Sender::default(),
-            merged: AtomicU64::new(0),
+            merged_epochs: AtomicU64::new(0),
             console_sent: AtomicU64::new(0),
-            ready: watch::Sender::new(false),
+            standby_ready: watch::Sender::new(false),
             verifier: MemoryVerifier::default(),
-            mismatched: Mutex::default(),
+            mismatched_pages: Mutex::default(),
             base_epoch: 0,
             rounds: Mutex::default(),
             pair_change: PairChangeState::default(),
-            retained: watch::Sender::new(None),
+            retained_offer: watch::Sender::new(None),
             change_lock: tokio::sync::Mutex::default(),
-            rebuilt: watch::Sender::new(()),
+            standby_rebuilt: watch::Sender::new(()),
         }
     }
 
@@ -374,7 +374,7 @@ impl PrimarySession {
 
         let session = self.clone();
         self.services.spawn(self.cancel.clone().run_until_cancelled_owned(async move {
-            if session.offered.load(Ordering::Acquire) {
+            if session.takeover_offered.load(Ordering::Acquire) {
                 // The secondary was asked to take over. It no longer listens, and may not have asked the log yet.
                 // Reporting its loss now would end the pair before it can.
                 sleep(OFFER_TIMEOUT).await;
@@ -405,7 +405,7 @@ impl PrimarySession {
     fn keep_alive(self: &Arc<Self>) {
         let alive = self.clone();
         self.services.spawn(self.lost.clone().run_until_cancelled_owned(async move {
-            while alive.send_control(&MessageToTarget::Alive).await.is_ok() {
+            while alive.send_control(&MessageToTarget::Heartbeat).await.is_ok() {
                 sleep(Duration::from_millis(HEARTBEAT_MS)).await;
             }
         }));
@@ -413,13 +413,13 @@ impl PrimarySession {
 
     /// Holds the guest's output for this secondary. `after` is the last epoch of the previous pair, or 0.
     async fn hold_output(&self, after: u64) -> GuestResult<()> {
-        self.guest.hold_output(self.number, self.to.node, after).await?;
+        self.guest.hold_output(self.pair_number, self.to.node, after).await?;
         // For tools that check from the trace events that no output left before its epoch was acknowledged.
         tracing::trace!(
             target: OUTPUT_COMMIT_EVENTS,
             event = "hold_started",
             pair = %self.header.op,
-            hold = self.number
+            hold = self.pair_number
         );
         Ok(())
     }
@@ -428,7 +428,7 @@ impl PrimarySession {
     async fn begin(self: &Arc<Self>) -> Result<LockstepInitialCopy> {
         // The VM is unprotected until epochs start, so most of any retained memory is verified later, during the
         // epochs.
-        let copied = self.unless_lost(self.copy(resync::RetainedPageCheckTiming::Background)).await?;
+        let copied = self.unless_lost(self.run_initial_copy(resync::RetainedPageCheckTiming::Background)).await?;
         tracing::info!(pair = %self.header.op, pages = self.copied_pages(), "initial copy sent; holding output");
 
         // The 0 says that the secondary has no epoch from a previous pair.
@@ -450,10 +450,10 @@ impl PrimarySession {
     /// Runs epochs until the secondary is lost or the pair ends. Without a `base`, the initial copy comes first.
     async fn run(self: &Arc<Self>, base: Option<PreviousPairFinalEpoch>) -> Result<()> {
         // `PairCopied` tells the VM's state machine that the secondary has a complete epoch, so that it could take
-        // over. With a `base` that is true from the start, and `begin_after` reports it.
+        // over. With a `base` that is true from the start, and `begin_after_pair_change` reports it.
         let mut has_reported_copy = base.is_some();
         let LockstepInitialCopy { reader, pending, link, throttle, .. } = match base {
-            Some(base) => self.begin_after(base).await?,
+            Some(base) => self.begin_after_pair_change(base).await?,
             None => self.begin().await?,
         };
         let mut backlog = SecondaryBacklog::new(reader, pending);
@@ -483,8 +483,8 @@ impl PrimarySession {
             }
 
             let ran = schedule.run.since.elapsed();
-            let outcome = self.epoch(epoch, ran, &schedule.link, &mut backlog).await?;
-            let was_sent = outcome.sent;
+            let outcome = self.run_epoch(epoch, ran, &schedule.link, &mut backlog).await?;
+            let was_sent = outcome.was_sent;
             self.schedule_next_epoch(&mut schedule, ran, outcome)?;
 
             // An epoch that was merged into the next leaves the secondary without a complete one.
@@ -499,37 +499,37 @@ impl PrimarySession {
     /// Records an epoch before which the guest ran for `ran`. Fails if the link throttles the guest more than its user
     /// allows.
     fn schedule_next_epoch(&self, schedule: &mut EpochSchedule, ran: Duration, outcome: EpochOutcome) -> Result<()> {
-        let EpochOutcome { sent, sample, pages, vcpu_times, resumed_at, arrived } = outcome;
+        let EpochOutcome { was_sent, sample, pages, vcpu_times, resumed_at, transfer_time } = outcome;
         self.guest.record_epoch(sample);
 
         // The pacer makes the guest earn each pause by running, longer if it is busy. Throttled time, in which the
         // guest waited for the link, is not charged as a pause.
         let busy = busiest_vcpu(&schedule.run.vcpu_times, &vcpu_times);
-        let paused = schedule.pacer.record_pause(ran, busy, sample.paused - sample.throttled);
+        let last_pause = schedule.pacer.record_pause(ran, busy, sample.paused - sample.throttled);
 
         // An epoch that was merged into the next was never acknowledged, so it says nothing about the link's speed.
-        if sent {
-            schedule.link.record_transfer(pages, arrived);
+        if was_sent {
+            schedule.link.record_transfer(pages, transfer_time);
         }
         schedule.link.set_max_delay(self.latency_max());
         // The next run ends once the guest has written as much as the link carries in time. It still lasts as long as
         // the pause, so that the guest makes progress.
-        let dirty_limit = schedule.link.max_run_time(ran, pages).max(paused);
+        let dirty_limit = schedule.link.max_run_time(ran, pages).max(last_pause);
 
         // The meter yields a percentage only once per measuring interval, so one slow epoch does not count on its own.
-        let percent_max = self.limits.borrow().max_held_back_percent;
-        if let Some(percent) = schedule.meter.add(schedule.metered_until.elapsed(), sample.throttled)
+        let percent_max = self.policy.borrow().max_throttle_percent;
+        if let Some(percent) = schedule.backpressure_meter.add(schedule.metered_until.elapsed(), sample.throttled)
             && let Some(percent_max) = percent_max
             && percent > percent_max
         {
-            return Err(ReplicationError::ThrottleLimit { percent, most: percent_max });
+            return Err(ReplicationError::ThrottleLimit { percent, percent_max });
         }
         schedule.metered_until = Instant::now();
 
         schedule.run = GuestRunSincePause {
             since: resumed_at,
             vcpu_times,
-            paused,
+            last_pause,
             ack_time: resumed_at.elapsed(),
             idle_limit: idle_interval(ran, pages).min(dirty_limit),
             dirty_limit,
@@ -555,7 +555,7 @@ impl PrimarySession {
 
     /// The configured maximum output delay.
     fn latency_max(&self) -> Option<Duration> {
-        self.limits.borrow().max_latency_ms.map(|ms| Duration::from_millis(ms.into()))
+        self.policy.borrow().max_latency_ms.map(|ms| Duration::from_millis(ms.into()))
     }
 
     /// Waits until the next epoch may and should begin.
@@ -566,8 +566,8 @@ impl PrimarySession {
             // A user's limit on the output delay sets the interval. Otherwise the pacer does, which limits the share of
             // time that the guest spends in pauses.
             let wait = match self.latency_max() {
-                Some(delay_max) => interval_for_delay(delay_max, run.paused, run.ack_time).saturating_sub(ran),
-                None => pacer.wait(ran, busiest_vcpu(&run.vcpu_times, &self.guest.vcpu_times())),
+                Some(delay_max) => interval_for_delay(delay_max, run.last_pause, run.ack_time).saturating_sub(ran),
+                None => pacer.remaining_run_time(ran, busiest_vcpu(&run.vcpu_times, &self.guest.vcpu_times())),
             };
             // A guest that writes fast is paused sooner, or its epoch would be too large to arrive in time.
             let wait = wait.min(run.dirty_limit.saturating_sub(ran));
@@ -588,7 +588,7 @@ impl PrimarySession {
         }
         // Output that the guest is about to send can then join the epoch. The wait costs no more than the pause it
         // saves.
-        self.guest.wait_until_idle(run.paused).await;
+        self.guest.wait_until_idle(run.last_pause).await;
     }
 
     /// Runs the future, unless the secondary is lost or the pair ends first.
@@ -598,15 +598,15 @@ impl PrimarySession {
 
     /// Waits until the secondary has all sent pages in its memory.
     async fn wait_for_delivery(&self) -> Result<()> {
-        let frames = self.connected()?.frames().await;
+        let frames = self.streams()?.frames().await;
         self.send_control(&MessageToTarget::RoundEnd { frames }).await?;
-        let _ = self.delivered.subscribe().wait_for(|delivered| *delivered >= frames).await;
+        let _ = self.delivered_frames.subscribe().wait_for(|delivered| *delivered >= frames).await;
         Ok(())
     }
 
     /// Sends the pages of an epoch. Returns the number of bytes sent.
     async fn send_pages(&self, epoch: u64, set: PageSet, memory: Arc<dyn PagedMemory>) -> Result<u64> {
-        self.send_counted(epoch, set, memory, &self.urgent, Arc::default()).await
+        self.send_counted(epoch, set, memory, &self.urgent_limiter, Arc::default()).await
     }
 
     /// Sends the pages of `set` at the rate that `limiter` allows, and adds them to `counters`. Returns the bytes
@@ -620,18 +620,18 @@ impl PrimarySession {
         counters: Arc<PrecopyRoundCounters>,
     ) -> Result<u64> {
         let round = u32::try_from(round).unwrap_or(u32::MAX);
-        let streams = &self.connected()?.streams;
+        let streams = &self.streams()?.streams;
         page_stream::send(&self.services.tasks, &self.lost, streams, round, set, memory, &counters, limiter).await?;
         Ok(counters.sent().wire_bytes)
     }
 
-    fn connected(&self) -> Result<&ReplicationStreams> {
+    fn streams(&self) -> Result<&ReplicationStreams> {
         self.connection.get().ok_or(ReplicationError::SecondaryNotConnected)
     }
 
     async fn send_control(&self, message: &MessageToTarget) -> Result<()> {
-        let sending = async { send_message(&mut *self.connected()?.control.lock().await, message).await };
-        with_stall_timeout(&self.urgent, sending).await
+        let sending = async { send_message(&mut *self.streams()?.control.lock().await, message).await };
+        with_stall_timeout(&self.urgent_limiter, sending).await
     }
 
     /// Handles the secondary's reply to the checksums that an epoch carried for a part of memory. It compared `pages`
@@ -646,7 +646,7 @@ impl PrimarySession {
         if let Some(compared) = self.verifier.record_result(pages, differ.len() as u64) {
             self.guest.record_verify(compared);
         }
-        self.mismatched.lock().extend(differ);
+        self.mismatched_pages.lock().extend(differ);
     }
 
     /// Reads the secondary's messages until the session ends. Returns the reason.
@@ -659,25 +659,25 @@ impl PrimarySession {
             };
             match message {
                 MessageToSource::Ready => {
-                    self.ready.send_replace(true);
+                    self.standby_ready.send_replace(true);
                 }
                 // This many batches of pages have arrived at the secondary.
-                MessageToSource::Landed { frames } => {
-                    self.delivered.send_replace(frames);
+                MessageToSource::FramesApplied { frames } => {
+                    self.delivered_frames.send_replace(frames);
                 }
                 MessageToSource::Acknowledged { epoch } => {
-                    self.acknowledged.send_replace(epoch);
+                    self.acknowledged_epoch.send_replace(epoch);
                 }
                 // The result of a trial load, in which the secondary loads the guest into a throwaway machine.
-                MessageToSource::Tried { refused } => {
+                MessageToSource::TrialEnded { refused } => {
                     self.trial.send_replace(refused.map_or(TrialStatus::Passed, TrialStatus::Refused));
                 }
                 // A state with a new device needs a trial of its own (safety rule 27).
-                MessageToSource::Trying => {
+                MessageToSource::TrialStarted => {
                     self.trial.send_replace(TrialStatus::Pending);
                 }
                 // The secondary's new standby, built for a changed set of devices, has passed its trial load.
-                MessageToSource::Refitted => self.rebuilt.send_replace(()),
+                MessageToSource::StandbyRebuilt => self.standby_rebuilt.send_replace(()),
                 // The secondary still has memory from the earlier pair `of`, and has changed the `written` pages since.
                 MessageToSource::RetainedMemory { of, written } => {
                     if let Err(error) = self.on_retained_offer(of, written) {
@@ -685,11 +685,11 @@ impl PrimarySession {
                     }
                 }
                 // These pages of its retained memory do not match the digests that it was sent.
-                MessageToSource::Differ { pages } => self.on_digest_reply(pages),
+                MessageToSource::DigestsCompared { pages } => self.on_digest_reply(pages),
                 // It has the device state with which the next pair begins.
-                MessageToSource::HasLast => self.pair_change.final_ack(),
+                MessageToSource::FinalStateReceived => self.pair_change.record_final_ack(),
                 // It has checked a part of its copy against the checksums that came with an epoch.
-                MessageToSource::Compared { pages, differ } => self.on_slice_compared(pages, differ),
+                MessageToSource::SliceCompared { pages, differ } => self.on_slice_compared(pages, differ),
                 MessageToSource::Refused { reason } => {
                     return VmEvent::PeerRefused(format!("the secondary refused: {reason}"));
                 }

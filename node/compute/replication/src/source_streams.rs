@@ -86,9 +86,9 @@ impl ReplicationStreams {
             let mut control = self.control.lock().await;
             let _ = send_message(&mut control, last_message).await;
             let _ = control.finish();
-            // `Regrouped` says that a new pair takes over and this node is alive. Page streams that are merely dropped
-            // would be reset, and the peer could consider this node lost before it reads the message.
-            if *last_message == MessageToTarget::Regrouped {
+            // `PairChanged` says that a new pair takes over and this node is alive. Page streams that are merely
+            // dropped would be reset, and the peer could consider this node lost before it reads the message.
+            if *last_message == MessageToTarget::PairChanged {
                 for stream in &self.streams {
                     stream.lock().await.finish();
                 }

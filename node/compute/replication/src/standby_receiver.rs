@@ -81,7 +81,7 @@ struct ReplicationSinkSession {
     events: mpsc::Sender<VmEvent>,
     cancel: CancellationToken,
     /// Cancelled when every page has arrived: from then on the memory belongs to the guest.
-    pages: CancellationToken,
+    pages_complete: CancellationToken,
     frames: AtomicU64,
     /// When a message or page data last arrived from the source.
     last_contact: watch::Sender<Instant>,
@@ -94,7 +94,7 @@ struct ReplicationSinkSession {
     is_reused: bool,
     /// Only for a secondary.
     /// Lock order: this, then `guest` or the locks of `staging`.
-    copy: Option<tokio::sync::Mutex<SecondaryCheckpoint>>,
+    checkpoint: Option<tokio::sync::Mutex<SecondaryCheckpoint>>,
     staging: OnceLock<Arc<EpochStagedMemory>>,
     /// The time at which the last epoch was acknowledged, by the clock of the cores.
     acknowledged_at: AtomicU64,
@@ -152,9 +152,9 @@ impl ReplicationSink {
         services: ReplicationServices,
         expected: ExpectedSourceSession,
         events: mpsc::Sender<VmEvent>,
-        PreviousPairGuestCopy { memory, state, since }: PreviousPairGuestCopy,
+        PreviousPairGuestCopy { memory, state, paused_at }: PreviousPairGuestCopy,
     ) -> Self {
-        let mut sink = Self::admit(services, expected, events, Some(SecondaryCheckpoint::reused(state, since)));
+        let mut sink = Self::admit(services, expected, events, Some(SecondaryCheckpoint::reused(state, paused_at)));
         // The copy protects the guest already, so even the first pages are staged.
         let staging = sink.session.staging.get_or_init(|| Arc::new(EpochStagedMemory::new(memory.clone())));
         staging.begin_epochs();
@@ -175,7 +175,7 @@ impl ReplicationSink {
             expected,
             events,
             cancel: CancellationToken::new(),
-            pages: CancellationToken::new(),
+            pages_complete: CancellationToken::new(),
             frames: AtomicU64::new(0),
             last_contact: watch::Sender::new(Instant::now()),
             progress: Notify::new(),
@@ -183,7 +183,7 @@ impl ReplicationSink {
             guest: watch::Sender::default(),
             // Only a checkpoint from the previous pair can be complete before anything has arrived.
             is_reused: copy.as_ref().is_some_and(SecondaryCheckpoint::is_complete),
-            copy: copy.map(tokio::sync::Mutex::new),
+            checkpoint: copy.map(tokio::sync::Mutex::new),
             staging: OnceLock::new(),
             acknowledged_at: AtomicU64::new(0),
         });
@@ -199,11 +199,17 @@ impl ReplicationSink {
     /// True if its copy is kept up to date by epochs, or may be later.
     #[must_use]
     pub fn is_lockstep(&self) -> bool {
-        self.session.copy.is_some()
+        self.session.checkpoint.is_some()
     }
 
     /// Admits or refuses the source's control stream.
-    pub fn control(&mut self, peer: VerifiedPeer, header: ControlStreamHeader, send: SendStream, recv: RecvStream) {
+    pub fn accept_control_stream(
+        &mut self,
+        peer: VerifiedPeer,
+        header: ControlStreamHeader,
+        send: SendStream,
+        recv: RecvStream,
+    ) {
         let expected = self.session.expected;
         // The log names one operation and one owner. The header is only a claim, so the authenticated peer must be that
         // owner's node, too.
@@ -228,7 +234,7 @@ impl ReplicationSink {
 
     /// Admits one of its page streams. A stream of another operation or node is dropped, as is one beyond the limit of
     /// waiting streams. The generation is checked later, in every page frame (safety rule 4).
-    pub fn pages(&mut self, peer: VerifiedPeer, header: PageStreamHeader, recv: RecvStream) {
+    pub fn accept_page_stream(&mut self, peer: VerifiedPeer, header: PageStreamHeader, recv: RecvStream) {
         let is_expected = header.op == self.session.expected.op && peer.node == self.session.expected.from.node;
         if is_expected && self.streams.len() < usize::from(STREAMS_MAX) {
             self.streams.push(recv);
@@ -269,13 +275,14 @@ impl ReplicationSink {
     /// handed over. Returns the beginning of the next pair, and the event with the measurements; `None`: nothing was
     /// handed over.
     pub async fn promote(&self) -> Option<(PreviousPairFinalEpoch, VmEvent)> {
-        let SecondaryHandoverState { epoch, state, report, at, since } =
+        let SecondaryHandoverState { epoch, state, report, received_at: at, paused_at } =
             self.session.close().await?.take_final_state()?;
         // Ends the session's tasks, so that no page arrives once the guest runs here.
         self.session.cancel.cancel();
-        *self.session.state.lock() = Some((state, since));
-        // `paused` is only for a guest that the previous session paused on this node. This one is yet to be loaded.
-        Some((PreviousPairFinalEpoch { epoch, paused: None }, VmEvent::AllReceived { report, at }))
+        *self.session.state.lock() = Some((state, paused_at));
+        // `paused_guest_reader` is only for a guest that the previous session paused on this node. This one is yet to
+        // be loaded.
+        Some((PreviousPairFinalEpoch { epoch, paused_guest_reader: None }, VmEvent::AllReceived { report, at }))
     }
 
     /// This node is the next pair's secondary: ends the session and returns the copy, or `None` if it is incomplete.
@@ -283,8 +290,8 @@ impl ReplicationSink {
         // Closing first puts every acknowledged epoch into the memory, so that it matches the device state.
         let state = self.session.close().await.and_then(|copy| copy.for_takeover());
         self.session.cancel.cancel();
-        let (state, since) = state?;
-        Some(PreviousPairGuestCopy { memory: self.memory?, state, since })
+        let (state, paused_at) = state?;
+        Some(PreviousPairGuestCopy { memory: self.memory?, state, paused_at })
     }
 
     /// Ends the migration on this side.
@@ -304,7 +311,7 @@ impl ReplicationSink {
         for recv in self.streams.drain(..) {
             let session = self.session.clone();
             // On a secondary, pages pass through a buffer that keeps incomplete epochs out of the memory.
-            let memory = self.session.staged(memory);
+            let memory = self.session.page_destination(memory);
             self.session.spawn(session.receive_pages(recv, memory));
         }
 
@@ -341,7 +348,8 @@ impl ReplicationSinkSession {
         };
 
         // `self.pages` is cancelled when no more pages are due. A later one could overwrite memory that the guest uses.
-        let receiving = self.pages.run_until_cancelled(page_stream::receive(recv, fence, memory, on_data, on_frame));
+        let receiving =
+            self.pages_complete.run_until_cancelled(page_stream::receive(recv, fence, memory, on_data, on_frame));
         if let Some(Err(why)) = receiving.await {
             self.report_loss(why).await;
         }
@@ -351,7 +359,7 @@ impl ReplicationSinkSession {
     async fn run_control_stream(self: Arc<Self>, header: ControlStreamHeader, mut send: SendStream, recv: RecvStream) {
         let serving = self.serve_control(&header, &mut send, recv);
         if let Some(Err(why)) = self.cancel.run_until_cancelled(serving).await {
-            if self.copy.is_some() {
+            if self.checkpoint.is_some() {
                 // This is a lockstep secondary. A live primary can show the reason to the user; a dead one must not
                 // delay the takeover, hence the timeout.
                 let refusal = MessageToSource::Refused { reason: why.to_string() };
@@ -376,16 +384,16 @@ impl ReplicationSinkSession {
     /// `event`. A takeover must wait until the primary's fence has expired, and that time counts from this
     /// acknowledgement (safety rule 11).
     async fn report_loss_as(&self, reason: String, event: impl FnOnce(String) -> VmEvent) {
-        let event = match &self.copy {
-            Some(_) => VmEvent::OwnerLost { reason, last: self.acknowledged_at.load(Ordering::Acquire) },
+        let event = match &self.checkpoint {
+            Some(_) => VmEvent::OwnerLost { reason, acknowledged_at: self.acknowledged_at.load(Ordering::Acquire) },
             None => event(reason),
         };
         self.notify(event).await;
     }
 
     /// The destination for received pages; for a secondary, the staging area.
-    fn staged(&self, memory: &Arc<dyn PagedMemory>) -> Arc<dyn PagedMemory> {
-        if self.copy.is_none() {
+    fn page_destination(&self, memory: &Arc<dyn PagedMemory>) -> Arc<dyn PagedMemory> {
+        if self.checkpoint.is_none() {
             return memory.clone();
         }
         self.staging.get_or_init(|| Arc::new(EpochStagedMemory::new(memory.clone()))).clone()
@@ -425,7 +433,7 @@ impl ReplicationSinkSession {
         // A copy from the previous pair needs no initial copy, and must accept epochs even before its standby exists.
         if !self.is_reused {
             self.standby()?.wait_until_reachable().await;
-            self.offer_retained_memory(send, header.traces.as_deref()).await?;
+            self.offer_retained_memory(send, header.traced_pairs.as_deref()).await?;
         }
         send_message(send, &MessageToSource::Ready).await?;
 
@@ -433,7 +441,7 @@ impl ReplicationSinkSession {
         let mut stream = ControlStreamState {
             in_lockstep: self.is_reused,
             // A primary of the previous release cannot add devices in lockstep. It is recognised by sending no traces.
-            may_hotplug: header.traces.is_some(),
+            may_hotplug: header.traced_pairs.is_some(),
             console: Vec::new(),
             trial: None,
         };
@@ -471,7 +479,7 @@ impl ReplicationSinkSession {
             MessageToTarget::Complete { frames, report, .. } => self.complete_migration(frames, report, state).await,
             MessageToTarget::RoundEnd { frames } => {
                 self.with_heartbeat_timeout(stream.in_lockstep, contact, self.wait_for_frames(frames)).await?;
-                send_message(send, &MessageToSource::Landed { frames }).await?;
+                send_message(send, &MessageToSource::FramesApplied { frames }).await?;
             }
             MessageToTarget::Console { start, bytes } => self.accept_console(stream, ConsoleLog { start, bytes })?,
             // The source gives up the session, or asks this node to take over. Either way the log decides what follows.
@@ -485,9 +493,9 @@ impl ReplicationSinkSession {
                 self.staging.get().ok_or(ReplicationError::UnexpectedLockstep)?.begin_epochs();
                 stream.in_lockstep = true;
             }
-            MessageToTarget::Alive => {}
-            MessageToTarget::Trial { frames, .. } => self.run_first_trial(send, frames, state).await?,
-            MessageToTarget::Epoch { epoch, frames, difference, slice, clock, .. } => {
+            MessageToTarget::Heartbeat => {}
+            MessageToTarget::TrialLoad { frames, .. } => self.run_first_trial(send, frames, state).await?,
+            MessageToTarget::Epoch { epoch, frames, is_state_delta, checksums, clock, .. } => {
                 let arrived = Instant::now();
                 // The sender may die in the middle.
                 self.with_heartbeat_timeout(true, contact, self.wait_for_frames(frames)).await?;
@@ -497,25 +505,25 @@ impl ReplicationSinkSession {
                     standby.inherit_clock_target(clock, arrived);
                 }
                 let console = std::mem::take(&mut stream.console);
-                let received = ReceivedEpoch { epoch, state, difference, console, may_hotplug: stream.may_hotplug };
-                self.accept_epoch(send, received, slice, &mut stream.trial).await?;
+                let received = ReceivedEpoch { epoch, state, is_state_delta, console, may_hotplug: stream.may_hotplug };
+                self.accept_epoch(send, received, checksums, &mut stream.trial).await?;
             }
             // The guest is paused for a change of its pair, and this is the state for this node's next role.
-            MessageToTarget::Last { epoch, frames, report, .. } => {
+            MessageToTarget::FinalState { epoch, frames, report, .. } => {
                 self.with_heartbeat_timeout(stream.in_lockstep, contact, self.wait_for_frames(frames)).await?;
                 self.accept_final_state(send, epoch, state, report).await?;
             }
             // Hashes of the guest's pages, to find out which pages of this node's retained memory are out of date.
             MessageToTarget::Digests { first, digests } => self.compare_digests(send, first, digests).await?,
             // A device is being added or removed, and the standby must be replaced by one that matches.
-            MessageToTarget::Refit(devices) => {
+            MessageToTarget::RebuildStandby(devices) => {
                 // A trial of the old standby says nothing about the new one.
                 stream.trial = None;
                 self.rebuild_standby(devices).await?;
             }
             // The log has a new pair. The source is not lost, so the end of its page streams must not be reported.
-            MessageToTarget::Regrouped => {
-                self.pages.cancel();
+            MessageToTarget::PairChanged => {
+                self.pages_complete.cancel();
                 return Ok(ControlFlow::Break(()));
             }
         }
@@ -528,7 +536,7 @@ impl ReplicationSinkSession {
         self.wait_for_frames(frames).await;
 
         // From here on the memory belongs to the guest, and no late page may overwrite it.
-        self.pages.cancel();
+        self.pages_complete.cancel();
         *self.state.lock() = Some((state, since));
         let at = (self.services.now)();
         self.notify(VmEvent::AllReceived { report, at }).await;
@@ -554,6 +562,6 @@ impl ReplicationSinkSession {
         self.wait_for_frames(frames).await;
         let result = self.standby()?.try_state(state).await;
         let refused = self.trial_error(result).map(|why| why.to_string());
-        send_message(send, &MessageToSource::Tried { refused }).await
+        send_message(send, &MessageToSource::TrialEnded { refused }).await
     }
 }

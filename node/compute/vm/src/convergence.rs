@@ -27,9 +27,9 @@ pub const SHRINK_PERCENT: u64 = 90;
 pub const ROUNDS_MAX: u32 = 60;
 /// Time for a switchover besides the last pages, in milliseconds, as measured on two cores: stop 1, save 7, load 8 to
 /// 22, continue 4. The time for the commit is measured each time and added.
-pub const FIXED_MS: u64 = 30;
+pub const SWITCHOVER_OVERHEAD_MS: u64 = 30;
 /// A dirty set within the budget gets another round if it takes longer than this many milliseconds: less is negligible
-/// beside [`FIXED_MS`].
+/// beside [`SWITCHOVER_OVERHEAD_MS`].
 pub const GOOD_ENOUGH_MS: u64 = 3;
 /// Within the budget, another round follows only if the last one left less than this percentage of the previous dirty
 /// set.
@@ -73,12 +73,12 @@ pub enum PrecopyRoundVerdict {
 pub struct ConvergenceTracker {
     bytes_per_s: u64,
     dirty_pages_per_s: u64,
-    last_pending: Option<u64>,
-    stalled: u32,
+    last_pending_pages: Option<u64>,
+    stalled_rounds: u32,
     /// Rounds since the last step of the throttle.
     rounds: u32,
     /// Consecutive rounds after which the dirty set fitted the budget.
-    fitting: u32,
+    rounds_within_budget: u32,
 }
 
 impl ConvergenceTracker {
@@ -104,7 +104,7 @@ impl ConvergenceTracker {
             0 => 0,
             rate => bytes.saturating_mul(1000) / rate,
         };
-        copy_ms.saturating_add(FIXED_MS).saturating_add(commit_ms)
+        copy_ms.saturating_add(SWITCHOVER_OVERHEAD_MS).saturating_add(commit_ms)
     }
 
     /// Decides after round `round`, with its `report` and `pending_pages` left. `stalled_max`: [`STALLED_ROUNDS_MAX`],
@@ -122,28 +122,29 @@ impl ConvergenceTracker {
 
         let predicted = self.blackout_ms(pending_pages, commit_ms);
         // True if the dirty pages fell below `percent` of the previous round's. The first round counts as progress.
-        let shrunk =
-            |percent: u64| self.last_pending.is_none_or(|before| pending_pages < before.saturating_mul(percent) / 100);
+        let shrunk = |percent: u64| {
+            self.last_pending_pages.is_none_or(|before| pending_pages < before.saturating_mul(percent) / 100)
+        };
         let helped = shrunk(SHRINK_PERCENT);
         let worthwhile = shrunk(WORTHWHILE_PERCENT);
-        self.last_pending = Some(pending_pages);
+        self.last_pending_pages = Some(pending_pages);
         self.rounds += 1;
 
         // The pause would be short enough. Another round can shorten it further, unless the copy time is negligible,
         // the last round gained little, or many rounds have fitted: the guest may become busier at any moment.
         if predicted <= budget_ms {
-            self.fitting += 1;
-            let copy_ms = predicted - FIXED_MS - commit_ms;
-            let enough = copy_ms <= GOOD_ENOUGH_MS || !worthwhile || self.fitting > FITTING_ROUNDS_MAX;
+            self.rounds_within_budget += 1;
+            let copy_ms = predicted - SWITCHOVER_OVERHEAD_MS - commit_ms;
+            let enough = copy_ms <= GOOD_ENOUGH_MS || !worthwhile || self.rounds_within_budget > FITTING_ROUNDS_MAX;
             return if enough { PrecopyRoundVerdict::SwitchOver } else { PrecopyRoundVerdict::AnotherRound };
         }
 
         // The pause would be too long. Count the consecutive rounds that brought no real progress.
-        self.fitting = 0;
-        self.stalled = if helped { 0 } else { self.stalled + 1 };
+        self.rounds_within_budget = 0;
+        self.stalled_rounds = if helped { 0 } else { self.stalled_rounds + 1 };
         // Counting starts afresh after a stall, because the caller may throttle the guest and go on.
-        if self.stalled >= stalled_max || self.rounds >= ROUNDS_MAX {
-            self.stalled = 0;
+        if self.stalled_rounds >= stalled_max || self.rounds >= ROUNDS_MAX {
+            self.stalled_rounds = 0;
             self.rounds = 0;
             return PrecopyRoundVerdict::Stalled(self.stall_reason(round, predicted, budget_ms));
         }
@@ -168,7 +169,7 @@ impl ConvergenceTracker {
             "the guest writes memory {TOO_FAST} carries it: after {round} rounds {} MiB are left, which it dirties \
              again in every round, and the link carries {} MiB/s, so a switchover would take {predicted} ms, over the \
              limit of {budget_ms} ms",
-            mib(self.last_pending.unwrap_or_default().saturating_mul(PAGE_BYTES as u64)),
+            mib(self.last_pending_pages.unwrap_or_default().saturating_mul(PAGE_BYTES as u64)),
             mib(self.bytes_per_s),
         )
     }
@@ -258,7 +259,7 @@ pub fn estimate_migration(sample: &MigrationForecastSample, budget_ms: u64, may_
 
     // The last pass, with the guest paused.
     plan.rounds += 1;
-    plan.blackout_ms = copy_ms(sent) + FIXED_MS + sample.commit_ms;
+    plan.blackout_ms = copy_ms(sent) + SWITCHOVER_OVERHEAD_MS + sample.commit_ms;
     plan.total_ms += plan.blackout_ms;
     plan.wire_bytes += wire(sent);
     plan
@@ -280,7 +281,7 @@ mod tests {
         let mut tracker = ConvergenceTracker::default();
         // 100,000 pages in 1 s are 390 MiB/s; 210 pages more take 2 ms.
         assert_eq!(tracker.after_round(1, round(100_000, 1000), 210, 5, 300, STALLED_ROUNDS_MAX), SwitchOver);
-        assert_eq!(tracker.blackout_ms(210, 5), 2 + FIXED_MS + 5);
+        assert_eq!(tracker.blackout_ms(210, 5), 2 + SWITCHOVER_OVERHEAD_MS + 5);
     }
 
     #[test]
@@ -375,7 +376,7 @@ mod tests {
         let plan = estimate_migration(&IDLE, 300, false);
         // 128 MiB take 1.28 s and leave 1,280 pages; these take 50 ms and leave 50.
         assert_eq!((plan.rounds, plan.stall_reason.clone(), plan.throttle_percent), (3, None, 0), "{plan:?}");
-        assert_eq!(plan.blackout_ms, FIXED_MS + 5 + 2);
+        assert_eq!(plan.blackout_ms, SWITCHOVER_OVERHEAD_MS + 5 + 2);
         assert_eq!(plan.total_ms, 1_280 + 50 + plan.blackout_ms);
         assert!((44 << 20..46 << 20).contains(&plan.wire_bytes), "{plan:?}");
     }
@@ -393,6 +394,6 @@ mod tests {
     fn a_small_working_set_converges_however_often_it_is_written() {
         let hot = MigrationForecastSample { dirty_pages_per_s: 1_000_000, dirty_pages_max: 2_000, ..IDLE };
         let plan = estimate_migration(&hot, 300, false);
-        assert_eq!((plan.stall_reason.clone(), plan.blackout_ms), (None, FIXED_MS + 5 + 79), "{plan:?}");
+        assert_eq!((plan.stall_reason.clone(), plan.blackout_ms), (None, SWITCHOVER_OVERHEAD_MS + 5 + 79), "{plan:?}");
     }
 }

@@ -39,9 +39,9 @@ pub struct VmTimeouts {
     /// Time from handing over until the source proposes to abort, in milliseconds.
     pub switchover_ms: u64,
     /// Delay after the first failed start, in milliseconds; doubled after each further one.
-    pub restart_ms: u64,
+    pub start_backoff_ms: u64,
     /// Maximum of that delay, in milliseconds.
-    pub restart_ms_max: u64,
+    pub start_backoff_ms_max: u64,
     /// Time after its last acknowledged epoch before which a secondary proposes no takeover, in milliseconds: until
     /// then the owner's kernel may let frames pass (safety rule 11).
     pub pair_fence_ms: u64,
@@ -65,8 +65,8 @@ impl VmTimeouts {
         connect_ms: 60_000,
         confirmation_ttl_ms: 1_100,
         switchover_ms: 5_000,
-        restart_ms: 1_000,
-        restart_ms_max: 60_000,
+        start_backoff_ms: 1_000,
+        start_backoff_ms_max: 60_000,
         pair_fence_ms: 2 * PAIR_FENCE_MS,
         pair_connect_ms: 1_000,
         kept_guest_ms: 600_000,
@@ -92,8 +92,8 @@ impl Default for VmTimeouts {
 pub struct PreviousDaemonLeftovers {
     /// The incoming migration whose standby never ran.
     pub unused_standby: Option<OpId>,
-    /// The generation at which it kept the paused guest: see [`VmEffect::Keep`].
-    pub kept_guest: Option<Generation>,
+    /// The generation at which it kept the paused guest: see [`VmEffect::KeepGuest`].
+    pub kept_generation: Option<Generation>,
     /// The takeover by this node after which the guest never ran here: see [`VmEffect::CommitToTakeOver`].
     pub failed_takeover: Option<OpId>,
 }
@@ -135,17 +135,18 @@ struct QuorumViewConfirmation {
 pub struct VmCore {
     pub(crate) me: Owner,
     pub(crate) vm: VmId,
-    pub(crate) limits: VmTimeouts,
+    pub(crate) timeouts: VmTimeouts,
     pub(crate) now: Millis,
     pub(crate) view: VmReplicatedState,
     pub(crate) role: VmRole,
     /// The generation for which the gate is open, according to the effects so far.
-    gate: Option<Generation>,
+    gate_open_for: Option<Generation>,
     /// True if the kernel's fence has expired while the gate was open.
     fenced: bool,
     proposals: Vec<PendingProposal>,
-    /// The view was advanced by an outcome while `Leased` was in flight, and may lack it until the log catches up.
-    may_lack_lease: bool,
+    /// The view was advanced by an outcome while `CommitToLease` was in flight, and may lack it until the log catches
+    /// up.
+    view_may_lack_lease: bool,
     last_ticket: VmEffectTicket,
     /// No proposal before this time, because one was refused.
     backoff_until: Millis,
@@ -153,11 +154,11 @@ pub struct VmCore {
     pending_read: Option<VmEffectTicket>,
     /// Proof that the view is current, from a read or a proposal's result (safety rule 3). It expires, because after a
     /// process stall or a retried proposal it may be old.
-    confirmed: Option<QuorumViewConfirmation>,
+    confirmation: Option<QuorumViewConfirmation>,
     /// Duration of the last read, which estimates that of a commit, in milliseconds.
-    pub(crate) quorum_ms: u32,
+    pub(crate) last_read_ms: u32,
     /// Throttling of the guest in percent, according to the effects so far.
-    throttle: u8,
+    throttle_percent: u8,
     /// A migration that failed on this node, its target, before the guest could run, with the reason.
     pub(crate) failed_op: Option<(OpId, String)>,
     /// The incoming migration whose guest an earlier incarnation definitely never resumed.
@@ -168,9 +169,9 @@ pub struct VmCore {
     /// The takeover by this node after which the guest certainly never ran here.
     pub(crate) failed_takeover: Option<OpId>,
     /// The generation of the kept guest: from the previous incarnation, or from this one after a failed takeover.
-    pub(crate) kept_guest: Option<Generation>,
+    pub(crate) kept_generation: Option<Generation>,
     /// True while this daemon is exiting and keeps its guests for the next incarnation.
-    pub(crate) keeping: bool,
+    pub(crate) keeps_guests_on_exit: bool,
     /// True if the guest could not be kept.
     pub(crate) keep_failed: bool,
     /// Number of attempts to restore the kept guest.
@@ -192,31 +193,31 @@ pub struct VmCore {
 impl VmCore {
     /// A core for `vm` in the incarnation `me`, with the state that earlier ones left behind.
     #[must_use]
-    pub fn new(me: Owner, vm: VmId, limits: VmTimeouts, inherited: PreviousDaemonLeftovers) -> Self {
-        let PreviousDaemonLeftovers { unused_standby, kept_guest, failed_takeover } = inherited;
+    pub fn new(me: Owner, vm: VmId, timeouts: VmTimeouts, inherited: PreviousDaemonLeftovers) -> Self {
+        let PreviousDaemonLeftovers { unused_standby, kept_generation, failed_takeover } = inherited;
         Self {
             me,
             vm,
-            limits,
+            timeouts,
             now: 0,
             view: VmReplicatedState::EMPTY,
             role: VmRole::Idle(IdleRole::new(0)),
-            gate: None,
+            gate_open_for: None,
             fenced: false,
             proposals: vec![],
-            may_lack_lease: false,
+            view_may_lack_lease: false,
             last_ticket: VmEffectTicket(0),
             backoff_until: 0,
             pending_read: None,
-            confirmed: None,
-            quorum_ms: 0,
-            throttle: 0,
+            confirmation: None,
+            last_read_ms: 0,
+            throttle_percent: 0,
             failed_op: None,
             unused_standby,
             leader_changed_at: 0,
             failed_takeover,
-            kept_guest,
-            keeping: false,
+            kept_generation,
+            keeps_guests_on_exit: false,
             keep_failed: false,
             restore_attempts: 0,
             hung: false,
@@ -243,7 +244,7 @@ impl VmCore {
         }
         // A host shutdown wants this running guest off. If it powers off later, that is not its own decision, and it
         // may start again. This is noted before the event, which may be the end of the shutdown.
-        if self.gate.is_some() && self.view.vm.as_ref().is_some_and(|record| record.stops_for_shutdown) {
+        if self.gate_open_for.is_some() && self.view.vm.as_ref().is_some_and(|record| record.stops_for_shutdown) {
             self.shutdown_seen_at = Some(self.now);
         }
 
@@ -282,17 +283,19 @@ impl VmCore {
             self.is_protected() || (self.is_taken_over() && self.keep_status() != GuestPreservationStatus::Done);
 
         // This node took the VM over, but the guest never ran here. The former primary may resume its copy only once
-        // the log records that (`in_vain`).
-        let has_unreported_failure = record.owned_by(self.me)
-            && record.takeover.is_some_and(|takeover| !takeover.in_vain && Some(takeover.op) == self.failed_takeover);
+        // the log records that (`guest_never_ran`).
+        let has_unreported_failure = record.is_owned_by(self.me)
+            && record
+                .takeover
+                .is_some_and(|takeover| !takeover.guest_never_ran && Some(takeover.op) == self.failed_takeover);
 
-        // The source of a migration may be paused, and waits for this target (role `Sink`) to abort or hand the VM
-        // back.
+        // The source of a migration may be paused, and waits for this target (role `MigrationTarget`) to abort or hand
+        // the VM back.
         let is_target = matches!(
             record.phase,
-            VmOwnershipPhase::Moving { to, .. } | VmOwnershipPhase::Arriving { to, .. } if to == self.me
+            VmOwnershipPhase::Migrating { to, .. } | VmOwnershipPhase::SwitchedOver { to, .. } if to == self.me
         );
-        let has_not_resumed = matches!(self.role, VmRole::Sink(_) | VmRole::Discarding(_) | VmRole::Idle(_));
+        let has_not_resumed = matches!(self.role, VmRole::MigrationTarget(_) | VmRole::Discarding(_) | VmRole::Idle(_));
 
         awaits_secondary || has_unreported_failure || (is_target && has_not_resumed)
     }
@@ -301,15 +304,15 @@ impl VmCore {
     /// acknowledgements then release its frames, not the log.
     #[must_use]
     pub fn is_protected(&self) -> bool {
-        let protects = |record: &VmRecordForActor| record.owned_by(self.me) && record.protecting_pair().is_some();
+        let protects = |record: &VmRecordForActor| record.is_owned_by(self.me) && record.protecting_pair().is_some();
         matches!(self.role, VmRole::Running(_)) && self.view.vm.as_ref().is_some_and(protects)
     }
 
     /// True if the guest is here, paused, and its secondary has taken it over and may not run it yet.
     fn is_taken_over(&self) -> bool {
         let Some(record) = &self.view.vm else { return false };
-        let was_taken_from_me = record.takeover.is_some_and(|takeover| takeover.from == self.me);
-        matches!(self.role, VmRole::Keeping(_)) && was_taken_from_me && !record.owned_by(self.me)
+        let was_taken_from_me = record.takeover.is_some_and(|takeover| takeover.previous_owner == self.me);
+        matches!(self.role, VmRole::KeptGuest(_)) && was_taken_from_me && !record.is_owned_by(self.me)
     }
 
     /// True if the guest runs here and may be started elsewhere once the leader has not answered for a while (safety
@@ -318,15 +321,15 @@ impl VmCore {
     pub fn needs_lease(&self) -> bool {
         let Some(record) = &self.view.vm else { return false };
         // A migration source and a kept guest count too: their guest is still running, or may resume.
-        let has_guest = matches!(self.role, VmRole::Running(_) | VmRole::Source(_) | VmRole::Keeping(_));
-        // `Leased` is this node's promise to obey the lease. It binds once it may be in the log: while it is in flight,
-        // or the view may have skipped it. It may even count for a protection that this node has not seen yet.
-        let may_have_promised = self.is_proposing_lease() || self.may_lack_lease;
-        has_guest && record.owned_by(self.me) && (may_have_promised || record.needs_lease())
+        let has_guest = matches!(self.role, VmRole::Running(_) | VmRole::MigrationSource(_) | VmRole::KeptGuest(_));
+        // `CommitToLease` is this node's promise to obey the lease. It binds once it may be in the log: while it is in
+        // flight, or the view may have skipped it. It may even count for a protection that this node has not seen yet.
+        let may_have_promised = self.is_proposing_lease() || self.view_may_lack_lease;
+        has_guest && record.is_owned_by(self.me) && (may_have_promised || record.needs_lease())
     }
 
     fn is_proposing_lease(&self) -> bool {
-        self.has_pending(|command| matches!(command, Command::Vm(VmCommand::Leased { .. })))
+        self.has_pending_proposal(|command| matches!(command, Command::Vm(VmCommand::CommitToLease { .. })))
     }
 
     /// The progress of keeping the guest for the daemon's next incarnation.
@@ -334,22 +337,22 @@ impl VmCore {
     pub fn keep_status(&self) -> GuestPreservationStatus {
         // After a takeover, the paused copy here is still worth keeping: the secondary may fail before it runs the
         // guest.
-        let is_mine = self.is_taken_over() || self.view.vm.as_ref().is_some_and(|record| record.owned_by(self.me));
+        let is_mine = self.is_taken_over() || self.view.vm.as_ref().is_some_and(|record| record.is_owned_by(self.me));
         match &self.role {
-            VmRole::Keeping(keeping) if keeping.is_done() => GuestPreservationStatus::Done,
+            VmRole::KeptGuest(keeping) if keeping.is_done() => GuestPreservationStatus::Done,
             // These roles have at most a standby, and only a guest that has run here is kept.
-            VmRole::Idle(_) | VmRole::Sink(_) | VmRole::Secondary(_) | VmRole::Successor(_) => {
+            VmRole::Idle(_) | VmRole::MigrationTarget(_) | VmRole::Secondary(_) | VmRole::PromotedSuccessor(_) => {
                 GuestPreservationStatus::NotRequested
             }
             VmRole::Starting(_)
             | VmRole::Running(_)
-            | VmRole::Source(_)
-            | VmRole::Keeping(_)
+            | VmRole::MigrationSource(_)
+            | VmRole::KeptGuest(_)
             | VmRole::Releasing(_)
             | VmRole::Discarding(_) => {
                 if self.keep_failed {
                     GuestPreservationStatus::Refused
-                } else if self.keeping && is_mine && !self.is_protected() {
+                } else if self.keeps_guests_on_exit && is_mine && !self.is_protected() {
                     // A protected guest does not count: it is handed to its secondary first (safety rule 22).
                     GuestPreservationStatus::InProgress
                 } else {
@@ -367,8 +370,8 @@ impl VmCore {
 
     /// The generation whose frames may leave this node now.
     #[must_use]
-    pub fn gate(&self) -> Option<Generation> {
-        self.gate
+    pub fn gate_open_for(&self) -> Option<Generation> {
+        self.gate_open_for
     }
 
     /// True if the gate is open but the kernel drops all frames until the view is confirmed again.
@@ -380,7 +383,7 @@ impl VmCore {
     /// The request that confirmed the view. It unlocks the kernel fence.
     #[must_use]
     pub fn confirming_ticket(&self) -> Option<VmEffectTicket> {
-        self.confirmed.as_ref().map(|confirmation| confirmation.ticket)
+        self.confirmation.as_ref().map(|confirmation| confirmation.ticket)
     }
 
     /// The newest known state.
@@ -402,39 +405,39 @@ impl VmCore {
                 }
             }
             VmEvent::ProposalApplied { ticket, index, outcome } => self.handle_outcome(ticket, index, &outcome),
-            VmEvent::Confirmed { ticket, began, took_ms } => {
+            VmEvent::ViewConfirmed { ticket, began, took_ms } => {
                 // The reply to an abandoned read proves nothing: see `LeaderLost` and `FenceExpired`.
                 if self.pending_read == Some(ticket) {
                     self.pending_read = None;
-                    self.quorum_ms = took_ms;
+                    self.last_read_ms = took_ms;
                     self.mark_confirmed(began, ticket);
                     self.role.on_confirmed(took_ms);
                 }
             }
             // A read that began before proves nothing about the time afterwards.
             VmEvent::LeaderLost => {
-                self.confirmed = None;
+                self.confirmation = None;
                 self.pending_read = None;
                 self.leader_changed_at = self.now;
             }
             // The daemon is about to exit. The roles read these flags in their next step.
-            VmEvent::Keep => self.keeping = true,
+            VmEvent::KeepRequested => self.keeps_guests_on_exit = true,
             VmEvent::PowerOffGuests => self.powering_off = true,
             VmEvent::DaemonExiting => self.exiting = true,
-            VmEvent::HandOffTimedOut => self.handoff_timed_out = true,
+            VmEvent::TakeoverTimedOut => self.handoff_timed_out = true,
             // The daemon stalled, and the kernel now drops the guest's frames. The VM may have a new owner by now, so
             // only a read that begins after the stall may lift the fence (safety rule 5).
             VmEvent::FenceExpired => {
-                self.confirmed = None;
+                self.confirmation = None;
                 self.pending_read = None;
-                self.fenced = self.gate.is_some();
+                self.fenced = self.gate_open_for.is_some();
             }
             VmEvent::Tick => {}
             VmEvent::DiskStalled => self.stalled_at = Some(self.now),
             // The watchdog has expired. After a recent stall that is ignored: a healthy guest may have had no time to
             // reset it.
             VmEvent::GuestHung => {
-                let grace_ms = self.limits.watchdog_grace_ms;
+                let grace_ms = self.timeouts.watchdog_grace_ms;
                 let stalled_recently = self.stalled_at.is_some_and(|at| self.now.saturating_sub(at) < grace_ms);
                 if !stalled_recently {
                     self.hung = true;
@@ -455,14 +458,15 @@ impl VmCore {
     /// Replaces this node's knowledge of the VM with a state from the local log.
     fn update_view(&mut self, view: VmReplicatedState) {
         self.view = view;
-        // Unlike a view patched with a proposal's result, this one skips no entry, so it shows a committed `Leased`.
-        self.may_lack_lease = false;
+        // Unlike a view patched with a proposal's result, this one skips no entry, so it shows a committed
+        // `CommitToLease`.
+        self.view_may_lack_lease = false;
 
         // A confirmation vouches only for the generation and phase that it saw.
-        if let Some(confirmation) = &self.confirmed
+        if let Some(confirmation) = &self.confirmation
             && !self.view.vm.as_ref().is_some_and(|record| confirmation.matches(record))
         {
-            self.confirmed = None;
+            self.confirmation = None;
         }
     }
 
@@ -473,7 +477,7 @@ impl VmCore {
         let proposal = self.proposals.remove(position);
         match outcome {
             // The entry was accepted, and the VM has this generation after it.
-            ApplyOutcome::Owned(generation) => self.advance_view(&proposal, index, *generation),
+            ApplyOutcome::NewGeneration(generation) => self.advance_view(&proposal, index, *generation),
             // The role would propose the same again at once, and even a refused proposal is an entry in every node's
             // log.
             ApplyOutcome::Refused(_) => self.backoff_until = self.now + REFUSAL_BACKOFF_MS,
@@ -481,13 +485,13 @@ impl VmCore {
             ApplyOutcome::Done
             | ApplyOutcome::Joined(_)
             | ApplyOutcome::Incarnation(_)
-            | ApplyOutcome::Created(_)
-            | ApplyOutcome::Accepted(_)
+            | ApplyOutcome::VmCreated(_)
+            | ApplyOutcome::OperationAccepted(_)
             | ApplyOutcome::PoolAdded(_)
             | ApplyOutcome::VolumeCreated(_)
             | ApplyOutcome::TaskQueued(_)
             | ApplyOutcome::ReplicaAdded(_)
-            | ApplyOutcome::Set(_) => {}
+            | ApplyOutcome::NewSetVersion(_) => {}
         }
     }
 
@@ -508,10 +512,11 @@ impl VmCore {
             return;
         }
 
-        // The view jumps to `index` without the entries in between. One of them may be this node's pending `Leased`,
-        // its promise to obey a lease, so it must act as if bound. A pair that protects the VM ends that promise.
+        // The view jumps to `index` without the entries in between. One of them may be this node's pending
+        // `CommitToLease`, its promise to obey a lease, so it must act as if bound. A pair that protects the VM ends
+        // that promise.
         let is_paired = record.protecting_pair().is_some();
-        self.may_lack_lease = !is_paired && (self.may_lack_lease || self.is_proposing_lease());
+        self.view_may_lack_lease = !is_paired && (self.view_may_lack_lease || self.is_proposing_lease());
         self.view = VmReplicatedState { index, vm: Some(record) };
 
         // The answer also proves that the view is current, which saves a read before the guest resumes. But under a
@@ -537,7 +542,7 @@ impl VmCore {
                 RoleTransition::Stay(role) => {
                     self.role = role;
                     // Lift the throttle however the migration ended.
-                    if !matches!(self.role, VmRole::Source(_)) {
+                    if !matches!(self.role, VmRole::MigrationSource(_)) {
                         self.throttle(fx, 0);
                     }
                     // After a daemon stall, the kernel fence drops the guest's frames until ownership is confirmed
@@ -554,24 +559,27 @@ impl VmCore {
 
     /// True while the guest runs here with less than its full speed, or does not run although it may.
     fn is_stalling_guest(&self) -> bool {
-        self.throttle > 0 || matches!(&self.role, VmRole::Running(running) if running.is_stalled())
+        self.throttle_percent > 0 || matches!(&self.role, VmRole::Running(running) if running.is_stalled())
     }
 
     /// Proposes to restart a hung guest. The rest works like a forced restart: a migration is aborted, and the
     /// secondary does not take over a guest that hangs there, too.
     fn report_hang(&mut self, fx: &mut Effects) {
-        let runs_here = matches!(self.role, VmRole::Running(_) | VmRole::Source(_));
+        let runs_here = matches!(self.role, VmRole::Running(_) | VmRole::MigrationSource(_));
         // `hung` means that the guest's watchdog has expired. In other roles the guest is paused or gone.
         if !self.hung || !runs_here {
             return;
         }
         let Some(record) = &self.view.vm else { return };
-        // A committed `Hung` shows in the view as a forced stop, so it is not proposed again.
+        // A committed `ReportHang` shows in the view as a forced stop, so it is not proposed again.
         let is_being_stopped = record.desired == DesiredVmState::Stopped { force: true };
-        if !record.owned_by(self.me) || is_being_stopped {
+        if !record.is_owned_by(self.me) || is_being_stopped {
             return;
         }
-        self.propose(fx, VmCommand::Hung { vm: self.vm, expect: record.generation, incarnation: self.me.incarnation });
+        self.propose(
+            fx,
+            VmCommand::ReportHang { vm: self.vm, expect: record.generation, incarnation: self.me.incarnation },
+        );
     }
 
     /// Withdraws proposals that expect an old generation, or belong to a finished migration, takeover or succession:
@@ -580,8 +588,9 @@ impl VmCore {
         let record = self.view.vm.as_ref();
         let generation = record.map(|record| record.generation);
         let migration = record.and_then(|record| record.phase.migration()).map(|(op, _, _)| op);
-        // `in_vain` means that the takeover's failure is already in the log, so nothing is left to propose for it.
-        let takeover = record.and_then(|record| record.takeover).filter(|takeover| !takeover.in_vain);
+        // `guest_never_ran` means that the takeover's failure is already in the log, so nothing is left to propose for
+        // it.
+        let takeover = record.and_then(|record| record.takeover).filter(|takeover| !takeover.guest_never_ran);
         let successor = record.and_then(|record| record.successor);
         let open_ops = [migration, takeover.map(|takeover| takeover.op), successor.map(|successor| successor.op)];
 
@@ -599,16 +608,16 @@ impl VmCore {
     /// The invariants after every step, checked in release builds, too.
     fn check_invariants(&self) {
         let vm = self.vm;
-        let throttle = self.throttle;
-        let is_source = matches!(self.role, VmRole::Source(_));
+        let throttle = self.throttle_percent;
+        let is_source = matches!(self.role, VmRole::MigrationSource(_));
         // Only a migration slows a guest down. A throttle that outlived it would never be lifted.
         assert!(throttle == 0 || is_source, "{vm} is throttled by {throttle} % but is not migrating");
 
         // An open gate lets the guest's frames out, which only the owner at the current generation may do.
-        if let Some(generation) = self.gate {
+        if let Some(generation) = self.gate_open_for {
             let record = self.view.vm.as_ref();
             assert!(
-                record.is_some_and(|record| record.owned_by(self.me) && record.generation == generation),
+                record.is_some_and(|record| record.is_owned_by(self.me) && record.generation == generation),
                 "the gate of {vm} is open for {generation} on {}, but the committed state is {record:?} (rule 1)",
                 self.me,
             );
@@ -617,7 +626,7 @@ impl VmCore {
 
     /// Records that the request `ticket`, sent at `since`, confirmed the view.
     fn mark_confirmed(&mut self, since: Millis, ticket: VmEffectTicket) {
-        self.confirmed = self.view.vm.as_ref().map(|record| QuorumViewConfirmation {
+        self.confirmation = self.view.vm.as_ref().map(|record| QuorumViewConfirmation {
             generation: record.generation,
             phase: record.phase.clone(),
             since,
@@ -628,11 +637,11 @@ impl VmCore {
     /// Unfences a guest that the kernel fenced during a process stall, once its ownership is confirmed.
     fn unlock(&mut self, fx: &mut Effects) {
         // A closed gate has nothing to unlock, and reopening it takes a confirmation of its own.
-        if self.gate.is_none() {
+        if self.gate_open_for.is_none() {
             self.fenced = false;
         }
         // The VM may have got another owner during the stall. `confirmed` asks the quorum if it has no recent reply.
-        if self.fenced && self.confirmed(fx) {
+        if self.fenced && self.ensure_confirmed(fx) {
             self.fenced = false;
             fx.push(VmEffect::Unlock);
         }
@@ -641,10 +650,10 @@ impl VmCore {
     /// True if the quorum has recently confirmed the VM's present generation and phase. An older reply does not count,
     /// because the VM may have been given to another node since (safety rule 3).
     fn is_confirmed(&self) -> bool {
-        let Some(confirmation) = &self.confirmed else { return false };
+        let Some(confirmation) = &self.confirmation else { return false };
         let Some(record) = &self.view.vm else { return false };
         let age_ms = self.now.saturating_sub(confirmation.since);
-        confirmation.matches(record) && age_ms <= self.limits.confirmation_ttl_ms
+        confirmation.matches(record) && age_ms <= self.timeouts.confirmation_ttl_ms
     }
 
     // The methods that roles use.
@@ -667,16 +676,20 @@ impl VmCore {
         fx.push(VmEffect::Propose { ticket, command: command.into() });
     }
 
-    /// Proposes `Leased` unless the log already records that this node runs the VM only under a lease (safety rule 6).
+    /// Proposes `CommitToLease` unless the log already records that this node runs the VM only under a lease (safety
+    /// rule 6).
     pub(crate) fn commit_to_lease(&mut self, fx: &mut Effects, record: &VmRecordForActor, generation: Generation) {
-        if record.lacks_lease() {
-            self.propose(fx, VmCommand::Leased { vm: self.vm, expect: generation, incarnation: self.me.incarnation });
+        if record.must_commit_to_lease() {
+            self.propose(
+                fx,
+                VmCommand::CommitToLease { vm: self.vm, expect: generation, incarnation: self.me.incarnation },
+            );
         }
     }
 
     /// Proposes to abort the migration `op`.
     pub(crate) fn abort_migration(&mut self, fx: &mut Effects, op: OpId, expect: Generation, reason: String) {
-        self.propose(fx, VmCommand::AbortMove { vm: self.vm, op, expect, reason });
+        self.propose(fx, VmCommand::AbortMigration { vm: self.vm, op, expect, reason });
     }
 
     /// Proposes to end the pair `op`.
@@ -686,7 +699,7 @@ impl VmCore {
 
     /// Proposes to end the succession `op`.
     pub(crate) fn cancel_succession(&mut self, fx: &mut Effects, op: OpId, expect: Generation, reason: String) {
-        self.propose(fx, VmCommand::CallOff { vm: self.vm, op, expect, reason });
+        self.propose(fx, VmCommand::AbortSuccession { vm: self.vm, op, expect, reason });
     }
 
     /// Why the migration or pair `op` failed on this node before its guest could run, if it did.
@@ -695,84 +708,84 @@ impl VmCore {
     }
 
     /// True if a proposal of this kind is waiting for its answer.
-    pub(crate) fn has_pending(&self, predicate: impl Fn(&Command) -> bool) -> bool {
+    pub(crate) fn has_pending_proposal(&self, predicate: impl Fn(&Command) -> bool) -> bool {
         self.proposals.iter().any(|proposal| predicate(&proposal.command))
     }
 
     /// Stops repeating proposals of this kind.
-    pub(crate) fn withdraw(&mut self, fx: &mut Effects, predicate: impl Fn(&Command) -> bool) {
+    pub(crate) fn withdraw_proposals(&mut self, fx: &mut Effects, predicate: impl Fn(&Command) -> bool) {
         for proposal in self.proposals.extract_if(.., |proposal| predicate(&proposal.command)) {
             fx.push(VmEffect::Withdraw { ticket: proposal.ticket });
         }
     }
 
     /// True if the view is certainly current. Otherwise begins a read that confirms it.
-    pub(crate) fn confirmed(&mut self, fx: &mut Effects) -> bool {
+    pub(crate) fn ensure_confirmed(&mut self, fx: &mut Effects) -> bool {
         if !self.is_confirmed() {
-            self.start_read(fx);
+            self.start_confirming_read(fx);
         }
         self.is_confirmed()
     }
 
     /// Begins a read, unless one is in progress.
-    pub(crate) fn start_read(&mut self, fx: &mut Effects) {
+    pub(crate) fn start_confirming_read(&mut self, fx: &mut Effects) {
         if self.pending_read.is_none() {
             let ticket = self.next_ticket();
             self.pending_read = Some(ticket);
-            fx.push(VmEffect::Confirm { ticket });
+            fx.push(VmEffect::ConfirmView { ticket });
         }
     }
 
     /// Resumes the guest. The only place that opens the gate.
     pub(crate) fn resume(&mut self, fx: &mut Effects, generation: Generation) {
         assert!(self.is_confirmed(), "resuming {} on a stale view (rule 3)", self.vm);
-        self.gate = Some(generation);
+        self.gate_open_for = Some(generation);
         self.fenced = false;
         fx.push(VmEffect::Resume { generation });
     }
 
     /// Moves a running guest's gate to a new generation when only its pair has changed.
     pub(crate) fn advance_generation(&mut self, generation: Generation) {
-        if let Some(gate) = &mut self.gate {
+        if let Some(gate) = &mut self.gate_open_for {
             *gate = generation;
         }
     }
 
     /// Sets or lifts the throttle.
     pub(crate) fn throttle(&mut self, fx: &mut Effects, percent: u8) {
-        if self.throttle != percent {
-            self.throttle = percent;
+        if self.throttle_percent != percent {
+            self.throttle_percent = percent;
             fx.push(VmEffect::Throttle { percent });
         }
     }
 
     /// Call this after [`VmEffect::Pause`] is done.
     pub(crate) fn mark_gate_closed(&mut self) {
-        self.gate = None;
+        self.gate_open_for = None;
     }
 
     /// Isolates the guest from its network immediately.
     pub(crate) fn close_gate(&mut self, fx: &mut Effects) {
-        if self.gate.take().is_some() {
+        if self.gate_open_for.take().is_some() {
             fx.push(VmEffect::CloseGate);
         }
     }
 
     /// Destroys the machine, whatever its state.
-    pub(crate) fn discard(&mut self, fx: &mut Effects) -> RoleTransition {
+    pub(crate) fn discard_machine(&mut self, fx: &mut Effects) -> RoleTransition {
         self.close_gate(fx);
-        fx.push(VmEffect::Discard);
+        fx.push(VmEffect::DiscardMachine);
         RoleTransition::Switch(VmRole::Discarding(DestroyingMachineRole))
     }
 
     /// True if nothing new may begin here.
     pub(crate) fn is_shutting_down(&self) -> bool {
-        self.powering_off || self.exiting || self.keeping
+        self.powering_off || self.exiting || self.keeps_guests_on_exit
     }
 
     /// True if this incarnation's ownership directly follows that under which the guest was kept.
-    pub(crate) fn can_restore(&self, record: &VmRecordForActor) -> bool {
-        self.kept_guest.is_some_and(|kept| record.follows(kept))
+    pub(crate) fn can_restore_kept_guest(&self, record: &VmRecordForActor) -> bool {
+        self.kept_generation.is_some_and(|kept| record.nobody_ran_since(kept))
     }
 
     /// The cause to record for a guest that has powered itself off. The log decides by this cause whether the VM stays
@@ -792,8 +805,8 @@ impl VmCore {
     }
 
     /// The VM's record, if this daemon owns it at `generation`.
-    pub(crate) fn owned(&self, generation: Generation) -> Option<&VmRecordForActor> {
-        self.view.vm.as_ref().filter(|record| record.owned_by(self.me) && record.generation == generation)
+    pub(crate) fn record_if_owned(&self, generation: Generation) -> Option<&VmRecordForActor> {
+        self.view.vm.as_ref().filter(|record| record.is_owned_by(self.me) && record.generation == generation)
     }
 
     fn next_ticket(&mut self) -> VmEffectTicket {
@@ -820,33 +833,34 @@ impl VmRecordForActor {
 
         match (entry, &self.phase) {
             // A lockstep pair changes nodes without leaving `Running`. Its successor has finished or was called off.
-            (VmCommand::Arrived { op, .. } | VmCommand::CallOff { op, .. }, VmOwnershipPhase::Running { .. }) => {
-                self.successor.take_if(|successor| successor.op == *op).is_some()
-            }
+            (
+                VmCommand::CompleteMigration { op, .. } | VmCommand::AbortSuccession { op, .. },
+                VmOwnershipPhase::Running { .. },
+            ) => self.successor.take_if(|successor| successor.op == *op).is_some(),
             // The secondary has a complete copy, and may take over from now on.
-            (VmCommand::Paired { op, .. }, _) => {
+            (VmCommand::ActivatePair { op, .. }, _) => {
                 let Some(pair) = self.pair.as_mut().filter(|pair| pair.op == *op) else { return false };
-                pair.protects = true;
+                pair.is_protecting = true;
                 // A healthy pair needs no lease (safety rule 6).
-                self.leased = false;
+                self.committed_to_lease = false;
                 self.generation = generation;
                 true
             }
             // The owner has promised to run the guest only under a lease.
-            (VmCommand::Leased { .. }, _) => {
-                self.leased = true;
+            (VmCommand::CommitToLease { .. }, _) => {
+                self.committed_to_lease = true;
                 // After a takeover, this entry also reports that the guest runs on its new owner.
                 self.takeover = None;
                 true
             }
             // The guest never ran on the secondary that took it over, so the former primary may resume its copy.
-            (VmCommand::GiveBack { op, .. }, VmOwnershipPhase::Running { .. }) => {
+            (VmCommand::HandBack { op, .. }, VmOwnershipPhase::Running { .. }) => {
                 let Some(takeover) = self.takeover.as_mut().filter(|takeover| takeover.op == *op) else { return false };
-                takeover.in_vain = true;
+                takeover.guest_never_ran = true;
                 true
             }
             // The restart of a hung guest begins with a forced stop.
-            (VmCommand::Hung { .. }, _) => {
+            (VmCommand::ReportHang { .. }, _) => {
                 self.desired = DesiredVmState::Stopped { force: true };
                 true
             }
@@ -861,13 +875,13 @@ impl VmRecordForActor {
             return false;
         }
         // A successor that has not taken its place yet has no pair left to join (safety rule 25).
-        if self.waiting_successor().is_some() {
+        if self.pending_successor().is_some() {
             self.successor = None;
         }
         // A successor that is left is the new owner. The entry commits it to a lease, whatever protection this older
         // copy of the log knows.
         if self.successor.is_some() {
-            self.leased = true;
+            self.committed_to_lease = true;
         }
         self.generation = generation;
         true
@@ -876,7 +890,7 @@ impl VmRecordForActor {
     /// The part of [`Self::apply_committed`] for entries that change the phase or the owner. Predicts the record after
     /// `entry`, which `me` proposed. Returns `false` if the entry does not fit this record.
     fn apply_phase_change(&mut self, me: Owner, generation: Generation, entry: &VmCommand) -> bool {
-        // A new generation clears the takeover, except after `Continue` and `TakeOver`.
+        // A new generation clears the takeover, except after `ResumeKeptGuest` and `TakeOver`.
         let mut next_takeover = None;
         let phase = match (entry, &self.phase) {
             (VmCommand::Claim { .. }, _) => {
@@ -886,28 +900,32 @@ impl VmRecordForActor {
                 self.home = me.node;
                 VmOwnershipPhase::Running { owner: me }
             }
-            // This node resumes a guest that it kept paused. If a failed takeover (`in_vain`) gave it back, that stays
-            // on record: it proves that the guest ran nowhere else in between.
-            (VmCommand::Continue { .. }, _) => {
+            // This node resumes a guest that it kept paused. If a failed takeover (`guest_never_ran`) gave it back,
+            // that stays on record: it proves that the guest ran nowhere else in between.
+            (VmCommand::ResumeKeptGuest { .. }, _) => {
                 self.home = me.node;
-                next_takeover = self.takeover.filter(|takeover| takeover.in_vain && takeover.from.node == me.node);
+                next_takeover = self
+                    .takeover
+                    .filter(|takeover| takeover.guest_never_ran && takeover.previous_owner.node == me.node);
                 VmOwnershipPhase::Running { owner: me }
             }
             (VmCommand::Release { cause, .. }, _) => VmOwnershipPhase::Stopped { cause: cause.clone() },
-            (VmCommand::Switchover { op: requested, .. }, VmOwnershipPhase::Moving { op, from, to })
+            (VmCommand::Switchover { op: requested, .. }, VmOwnershipPhase::Migrating { op, from, to })
                 if op == requested =>
             {
                 // The source may have committed to a lease during the migration, after this view. That binds this node.
-                self.leased = true;
-                VmOwnershipPhase::Arriving { op: *op, from: *from, to: *to }
+                self.committed_to_lease = true;
+                VmOwnershipPhase::SwitchedOver { op: *op, from: *from, to: *to }
             }
-            (VmCommand::Arrived { op: requested, .. }, VmOwnershipPhase::Arriving { op, .. }) if op == requested => {
+            (VmCommand::CompleteMigration { op: requested, .. }, VmOwnershipPhase::SwitchedOver { op, .. })
+                if op == requested =>
+            {
                 self.home = me.node;
                 VmOwnershipPhase::Running { owner: me }
             }
             // The migration failed, before or after its switchover, and the source owns the VM again.
-            (VmCommand::AbortMove { op: requested, .. }, VmOwnershipPhase::Moving { op, from, .. })
-            | (VmCommand::GiveBack { op: requested, .. }, VmOwnershipPhase::Arriving { op, from, .. })
+            (VmCommand::AbortMigration { op: requested, .. }, VmOwnershipPhase::Migrating { op, from, .. })
+            | (VmCommand::HandBack { op: requested, .. }, VmOwnershipPhase::SwitchedOver { op, from, .. })
                 if op == requested =>
             {
                 VmOwnershipPhase::Running { owner: *from }
@@ -916,9 +934,9 @@ impl VmRecordForActor {
                 // The entry commits this node to a lease, whatever protection this older copy of the log knows.
                 self.home = me.node;
                 self.pair = None;
-                self.leased = true;
+                self.committed_to_lease = true;
                 // An older cluster records no takeover; the next view corrects this.
-                next_takeover = Some(TakeoverAwaitingLease { op: *op, from: *owner, in_vain: false });
+                next_takeover = Some(TakeoverAwaitingLease { op: *op, previous_owner: *owner, guest_never_ran: false });
                 VmOwnershipPhase::Running { owner: me }
             }
             _ => return false,
@@ -939,9 +957,9 @@ impl VmRecordForActor {
 /// Truncates reasons to the length that the log stores: error output from QEMU or a peer could otherwise make a
 /// proposal too large.
 fn truncate_reason(mut command: VmCommand) -> VmCommand {
-    if let VmCommand::AbortMove { reason, .. }
-    | VmCommand::GiveBack { reason, .. }
-    | VmCommand::CallOff { reason, .. }
+    if let VmCommand::AbortMigration { reason, .. }
+    | VmCommand::HandBack { reason, .. }
+    | VmCommand::AbortSuccession { reason, .. }
     | VmCommand::EndPair { reason, .. }
     | VmCommand::TakeOver { reason, .. }
     | VmCommand::Release { cause: VmStopCause::QemuEnded(reason) | VmStopCause::StartFailed(reason), .. } =

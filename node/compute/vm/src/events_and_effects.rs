@@ -28,9 +28,9 @@ pub enum VmEvent {
         index: u64,
         outcome: ApplyOutcome,
     },
-    /// A linearizable read that began after [`VmEffect::Confirm`] has ended, and every [`VmEvent::ViewUpdated`] up to
-    /// it was delivered.
-    Confirmed {
+    /// A linearizable read that began after [`VmEffect::ConfirmView`] has ended, and every [`VmEvent::ViewUpdated`] up
+    /// to it was delivered.
+    ViewConfirmed {
         /// The ticket from the effect.
         ticket: VmEffectTicket,
         /// The time at which it began: its result was true then, or later.
@@ -58,22 +58,22 @@ pub enum VmEvent {
     GuestHung,
     /// The guest is, or just was, waiting for an unresponsive volume.
     DiskStalled,
-    /// After [`VmEffect::Discard`]: no process, TAP, socket or memory of it is left.
+    /// After [`VmEffect::DiscardMachine`]: no process, TAP, socket or memory of it is left.
     Discarded,
     /// This daemon exits once its guests have stopped: they must power off, and none is started.
     PowerOffGuests,
     /// This daemon is about to exit and keeps its guests for the next incarnation: none starts or migrates, and all are
     /// paused.
-    Keep,
-    /// After [`VmEffect::Keep`]: the next incarnation will find everything that it needs.
-    Kept,
-    /// After [`VmEffect::Keep`]: the guest could not be kept.
+    KeepRequested,
+    /// After [`VmEffect::KeepGuest`]: the next incarnation will find everything that it needs.
+    GuestKept,
+    /// After [`VmEffect::KeepGuest`]: the guest could not be kept.
     KeepFailed(String),
     /// This daemon is about to exit gracefully, and must now report what only it knows.
     DaemonExiting,
     /// After [`VmEvent::DaemonExiting`]: the takeover was not decided in time, or the secondary has not resumed the
     /// guest yet. If guests may be kept for the next incarnation, this one is kept too, and the log decides later.
-    HandOffTimedOut,
+    TakeoverTimedOut,
     /// The guest powered itself off. QEMU keeps it, paused.
     GuestOff,
     /// After [`VmEffect::FlushDisks`]: the guest's writes are on stable storage, or that took too long.
@@ -91,7 +91,7 @@ pub enum VmEvent {
     ResumeUnknown(String),
 
     /// After [`VmEffect::Throttle`]: throttling failed, and the guest stays at full speed.
-    NotThrottled(String),
+    ThrottleFailed(String),
 
     /// The target is ready for pages.
     PeerReady,
@@ -108,27 +108,27 @@ pub enum VmEvent {
     },
     /// After [`VmEffect::SendRound`]: the target has the whole round.
     RoundDelivered(PrecopyRoundReport),
-    /// After [`VmEffect::Scan`]: pages were written and have to be sent again.
-    Scanned {
+    /// After [`VmEffect::ScanDirtyPages`]: pages were written and have to be sent again.
+    DirtyPagesScanned {
         /// The number of pages.
         pending_pages: u64,
     },
-    /// After [`VmEffect::HandOver`]: the last pages, the device state and `Complete` have been sent.
+    /// After [`VmEffect::SendFinalState`]: the last pages, the device state and `Complete` have been sent.
     HandedOver,
-    /// After [`VmEffect::HandOver`]: it failed.
+    /// After [`VmEffect::SendFinalState`]: it failed.
     HandOverFailed(String),
 
     /// Secondary: the owner asks for a standby with other devices.
-    RebuildRequested(MigrationStandbyDevices),
+    StandbyRebuildRequested(MigrationStandbyDevices),
     /// After [`VmEffect::Unpair`]: held output was released, or waits for a later secondary.
     Unpaired,
-    /// After [`VmEffect::Pair`]: the secondary has a complete epoch, and later output is held. After
+    /// After [`VmEffect::CopyToSecondary`]: the secondary has a complete epoch, and later output is held. After
     /// [`VmEffect::ContinuePair`]: output is held, and writes are tracked.
     PairCopied,
-    /// After [`VmEffect::Prepare`], periodically: the copy's progress, for display.
-    Preparing(MigrationProgress),
-    /// After [`VmEffect::Prepare`]: the successor lacks only the latest pages.
-    Prepared {
+    /// After [`VmEffect::CopyToSuccessor`], periodically: the copy's progress, for display.
+    SuccessorProgress(MigrationProgress),
+    /// After [`VmEffect::CopyToSuccessor`]: the successor lacks only the latest pages.
+    SuccessorCopied {
         /// The succession.
         op: OpId,
     },
@@ -150,7 +150,7 @@ pub enum VmEvent {
         /// The reason why the owner counts as lost.
         reason: String,
         /// The time at which this node last acknowledged an epoch.
-        last: Millis,
+        acknowledged_at: Millis,
     },
 
     /// The source is connected to this target.
@@ -164,9 +164,9 @@ pub enum VmEvent {
     },
     /// The source has given up.
     PeerAbandoned(String),
-    /// After [`VmEffect::Load`]: the standby has the device state.
-    Loaded,
-    /// After [`VmEffect::Load`]: loading failed.
+    /// After [`VmEffect::LoadDeviceState`]: the standby has the device state.
+    DeviceStateLoaded,
+    /// After [`VmEffect::LoadDeviceState`]: loading failed.
     LoadFailed(String),
     /// After [`VmEffect::CommitToRun`] and [`VmEffect::CommitToTakeOver`]: after a restart the daemon must assume that
     /// the guest ran.
@@ -203,20 +203,20 @@ pub enum VmEffect {
         /// The generation, for names and logs.
         generation: Generation,
     },
-    /// Create the machine from the state that the previous incarnation saved with [`VmEffect::Keep`]. Its guest stays
-    /// paused. Reply: `MachineReady`, `MachineFailed` or `KeptGuestLost`.
+    /// Create the machine from the state that the previous incarnation saved with [`VmEffect::KeepGuest`]. Its guest
+    /// stays paused. Reply: `MachineReady`, `MachineFailed` or `KeptGuestLost`.
     RestoreKept {
         /// The generation, for names and logs.
         generation: Generation,
     },
-    /// Keep the paused guest's memory and all other state for the daemon's next incarnation. Reply: `Kept` or
+    /// Keep the paused guest's memory and all other state for the daemon's next incarnation. Reply: `GuestKept` or
     /// `KeepFailed`.
-    Keep {
+    KeepGuest {
         /// The generation that the log must still have when the next incarnation continues.
         generation: Generation,
     },
     /// Destroy the machine and all its resources immediately. Reply: `Discarded`.
-    Discard,
+    DiscardMachine,
     /// Press the guest's power button.
     PowerButton,
     /// The guest is off: flush its writes, so that the next user of its disks has nothing to resync. Reply:
@@ -235,7 +235,7 @@ pub enum VmEffect {
     /// Close the gate immediately, blocking all of this VM's frames.
     CloseGate,
     /// Announce the guest's NICs to the bridges on their new host.
-    Announce,
+    AnnounceNics,
 
     /// Propose a command, and retry with the same ID until it has a result or is withdrawn. Reply: `ProposalApplied`.
     Propose {
@@ -246,8 +246,8 @@ pub enum VmEffect {
     },
     /// Stop retrying that proposal. It may still be applied.
     Withdraw { ticket: VmEffectTicket },
-    /// Confirm that the view is current, retrying until that succeeds. Reply: `Confirmed`.
-    Confirm {
+    /// Confirm that the view is current, retrying until that succeeds. Reply: `ViewConfirmed`.
+    ConfirmView {
         /// Identifies the reply.
         ticket: VmEffectTicket,
     },
@@ -273,11 +273,11 @@ pub enum VmEffect {
         /// The number of the round, from 1.
         round: u32,
     },
-    /// Source: write-protect the memory and find the pages dirtied since the last scan. Reply: `Scanned`.
-    Scan,
+    /// Source: write-protect the memory and find the pages dirtied since the last scan. Reply: `DirtyPagesScanned`.
+    ScanDirtyPages,
     /// Source, guest paused: send the final pages, the device state and `Complete`. Reply: `HandedOver` or
     /// `HandOverFailed`.
-    HandOver {
+    SendFinalState {
         /// The measurements so far; the shell adds the last round and the pause.
         report: MigrationReport,
     },
@@ -288,20 +288,20 @@ pub enum VmEffect {
     },
 
     /// Target: admit the source's connection for this operation and generation, and no other.
-    Admit {
+    AdmitSource {
         op: OpId,
         /// The source.
         from: Owner,
         generation: Generation,
     },
-    /// Target: load the device state into the standby. Reply: `Loaded` or `LoadFailed`.
-    Load,
+    /// Target: load the device state into the standby. Reply: `DeviceStateLoaded` or `LoadFailed`.
+    LoadDeviceState,
     /// Target: record that the guest may run, before it does. Reply: `CommittedToRun` or `CommitToRunFailed`.
     CommitToRun { op: OpId },
 
     /// Primary: copy the guest to the secondary, then send epochs. Reply: `PairCopied`, and `SessionLost` or
     /// `PeerRefused` when the secondary is lost.
-    Pair {
+    CopyToSecondary {
         /// The pair.
         op: OpId,
         /// The secondary.
@@ -311,7 +311,7 @@ pub enum VmEffect {
     },
     /// Primary: the log records that the secondary protects the VM. Release held output as it is acknowledged, under
     /// this generation.
-    Protected {
+    BeginProtection {
         /// The generation that resulted from the entry.
         generation: Generation,
     },
@@ -323,8 +323,8 @@ pub enum VmEffect {
     /// Primary: the guest will not continue here. Close the gate permanently and notify the secondary, which takes
     /// over.
     HandOff { reason: String },
-    /// Primary: copy the guest to a successor alongside the epochs. Reply: `Prepared` or `SuccessorLost`.
-    Prepare {
+    /// Primary: copy the guest to a successor alongside the epochs. Reply: `SuccessorCopied` or `SuccessorLost`.
+    CopyToSuccessor {
         /// The succession.
         op: OpId,
         /// The successor.
@@ -345,7 +345,7 @@ pub enum VmEffect {
     /// Primary: the successor was removed and the pair is unchanged. Stop its copy, and resume the guest if paused.
     CancelSuccession,
     /// Primary of a new pair, guest paused: the secondary has an identical copy. Send epochs once [`Self::Protected`];
-    /// a guest that was paused here resumes. Reply as for [`Self::Pair`].
+    /// a guest that was paused here resumes. Reply as for [`Self::CopyToSecondary`].
     ContinuePair {
         /// The new pair.
         op: OpId,
@@ -376,8 +376,8 @@ pub enum VmEffect {
         from: Owner,
         generation: Generation,
     },
-    /// Successor that has become the primary: accept nothing further. [`Self::Load`] takes the state that was handed
-    /// over with the volumes. Reply: `AllReceived`.
+    /// Successor that has become the primary: accept nothing further. [`Self::LoadDeviceState`] takes the state that
+    /// was handed over with the volumes. Reply: `AllReceived`.
     Promote,
     /// Secondary: admit the owner's connection for this pair and generation, and no other.
     AdmitPair {
@@ -388,7 +388,7 @@ pub enum VmEffect {
         generation: Generation,
     },
     /// Secondary: accept no further epoch. When this is done, none is acknowledged any more.
-    CloseCopy,
+    StopAcceptingEpochs,
     /// Secondary after a takeover: durably record that the guest may run here, before it does and before its disks are
     /// opened. Without this record the takeover counts as failed, even after a host reboot. Reply, within two seconds:
     /// `CommittedToRun`, `CommitToRunFailed`, or `MachineExited` if the standby is dead.

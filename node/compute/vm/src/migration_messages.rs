@@ -28,8 +28,8 @@ pub struct ControlStreamHeader {
     pub streams: u16,
     /// Lockstep: the earlier pairs since which the source has tracked the guest's writes. `None`: the target's memory
     /// must be empty.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub traces: Option<Vec<OpId>>,
+    #[serde(rename = "traces", default, skip_serializing_if = "Option::is_none")]
+    pub traced_pairs: Option<Vec<OpId>>,
 }
 
 /// The header of each page stream.
@@ -68,7 +68,7 @@ pub enum MessageToTarget {
     },
     /// The source has proposed to abort the migration; the log decides.
     Abandon { reason: String },
-    /// A round has been sent, in `frames` frames in total so far. Answer: [`MessageToSource::Landed`].
+    /// A round has been sent, in `frames` frames in total so far. Answer: [`MessageToSource::FramesApplied`].
     RoundEnd {
         /// Page frames sent over all streams since the beginning.
         frames: u64,
@@ -95,21 +95,24 @@ pub enum MessageToTarget {
         /// Length of the compressed block, in bytes.
         packed_bytes: u64,
         /// The block holds the difference to the previous epoch's state, byte by byte (XOR).
-        difference: bool,
-        /// Checksums of a part of the guest's memory as of this epoch. Answer: [`MessageToSource::Compared`].
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        slice: Option<PageChecksums>,
+        #[serde(rename = "difference")]
+        is_state_delta: bool,
+        /// Checksums of a part of the guest's memory as of this epoch. Answer: [`MessageToSource::SliceCompared`].
+        #[serde(rename = "slice", default, skip_serializing_if = "Option::is_none")]
+        checksums: Option<PageChecksums>,
         /// The time that the guest's clock should show now, if its guest agent responds.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         clock: Option<GuestClockTarget>,
     },
     /// Lockstep: the primary's heartbeat, sent periodically while there is no other message.
-    Alive,
+    #[serde(rename = "Alive")]
+    Heartbeat,
     /// Lockstep: the guest does not continue at its owner, which releases no more output.
     HandOff { reason: String },
     /// Lockstep, before its epochs: the target has the guest's memory as of some moment; the device state of the same
-    /// moment follows, as after `Complete`. Answer: [`MessageToSource::Tried`]; no pages are sent until then.
-    Trial {
+    /// moment follows, as after `Complete`. Answer: [`MessageToSource::TrialEnded`]; no pages are sent until then.
+    #[serde(rename = "Trial")]
+    TrialLoad {
         /// Page frames sent over all streams since the beginning.
         frames: u64,
         /// Length of the device state, in bytes.
@@ -118,8 +121,9 @@ pub enum MessageToTarget {
         packed_bytes: u64,
     },
     /// Lockstep, to a successor: the guest is paused and all its pages have been sent. The successor's device state
-    /// follows, as after `Complete`. Reply: [`MessageToSource::HasLast`].
-    Last {
+    /// follows, as after `Complete`. Reply: [`MessageToSource::FinalStateReceived`].
+    #[serde(rename = "Last")]
+    FinalState {
         /// The number by which the guest's volumes know its last epoch.
         epoch: u64,
         /// Page frames sent over all streams since the beginning.
@@ -132,9 +136,10 @@ pub enum MessageToTarget {
         report: Option<MigrationReport>,
     },
     /// Lockstep: the log has a new pair. This session ends, and its owner is not lost.
-    Regrouped,
+    #[serde(rename = "Regrouped")]
+    PairChanged,
     /// Lockstep, after [`MessageToSource::RetainedMemory`] and before any page: digests of consecutive pages. Answer:
-    /// [`MessageToSource::Differ`].
+    /// [`MessageToSource::DigestsCompared`].
     Digests {
         /// The number of the first page.
         first: u64,
@@ -142,8 +147,9 @@ pub enum MessageToTarget {
         digests: Vec<u64>,
     },
     /// Lockstep: the secondary needs a standby with different devices. Epochs continue meanwhile. Reply:
-    /// [`MessageToSource::Refitted`].
-    Refit(MigrationStandbyDevices),
+    /// [`MessageToSource::StandbyRebuilt`].
+    #[serde(rename = "Refit")]
+    RebuildStandby(MigrationStandbyDevices),
 }
 
 /// The devices of a standby.
@@ -152,7 +158,8 @@ pub struct MigrationStandbyDevices {
     /// The log index whose device list applies.
     pub index: u64,
     /// A device to omit because the guest has released it.
-    pub without: Option<HotpluggableDevice>,
+    #[serde(rename = "without")]
+    pub omitted_device: Option<HotpluggableDevice>,
 }
 
 /// The time that a guest's clock would show without its pauses. A secondary needs it to correct, after a failover, what
@@ -185,7 +192,8 @@ pub enum MessageToSource {
     /// The target refuses to take part.
     Refused { reason: String },
     /// The standby's memory has the pages of the first `frames` frames.
-    Landed {
+    #[serde(rename = "Landed")]
+    FramesApplied {
         /// As in [`MessageToTarget::RoundEnd`].
         frames: u64,
     },
@@ -195,35 +203,41 @@ pub enum MessageToSource {
         epoch: u64,
     },
     /// Lockstep: a slice was compared.
-    Compared {
+    #[serde(rename = "Compared")]
+    SliceCompared {
         /// Number of its pages.
         pages: u64,
         /// The numbers of the pages that differ.
         differ: Vec<u64>,
     },
     /// Lockstep: the trial has ended; its machine has been discarded.
-    Tried {
+    #[serde(rename = "Tried")]
+    TrialEnded {
         /// The reason why the guest could not be loaded, if so.
         refused: Option<String>,
     },
     /// Lockstep: the successor can take its place.
-    HasLast,
+    #[serde(rename = "HasLast")]
+    FinalStateReceived,
     /// Lockstep, before `Ready`: the standby starts with retained memory of the guest. May be repeated with more pages.
     #[serde(rename = "Remnant")]
     RetainedMemory {
-        /// One of [`ControlStreamHeader::traces`], if the retained memory is from that pair.
+        /// One of [`ControlStreamHeader::traced_pairs`], if the retained memory is from that pair.
         of: Option<OpId>,
         /// Then: the pages that were written on this node since the last epoch of that pair.
         written: Vec<Range<u64>>,
     },
     /// Lockstep: digests were compared.
-    Differ {
+    #[serde(rename = "Differ")]
+    DigestsCompared {
         /// The numbers of the pages that differ.
         pages: Vec<u64>,
     },
-    /// Lockstep: the epoch that is acknowledged next has a new device, and gets a trial. [`MessageToSource::Tried`]
-    /// follows.
-    Trying,
+    /// Lockstep: the epoch that is acknowledged next has a new device, and gets a trial.
+    /// [`MessageToSource::TrialEnded`] follows.
+    #[serde(rename = "Trying")]
+    TrialStarted,
     /// Lockstep: the new standby has passed its trial.
-    Refitted,
+    #[serde(rename = "Refitted")]
+    StandbyRebuilt,
 }

@@ -38,9 +38,9 @@ pub struct VmRecordForActor {
     /// Number of consecutive failed starts.
     pub failed_starts: u32,
     /// True if it may start: its volumes have been created, and no shutdown defers it.
-    pub ready: bool,
+    pub may_start: bool,
     /// True if the current migration is to be cancelled.
-    pub cancel: bool,
+    pub cancel_requested: bool,
     /// The user's options for the current migration.
     pub migration_options: Option<MigrationOptions>,
     /// The failure that the user wants it to survive.
@@ -54,17 +54,17 @@ pub struct VmRecordForActor {
     /// True if it will migrate once its pair has ended.
     pub migration_pending: bool,
     /// True if all nodes understand leases.
-    pub leases: bool,
+    pub leases_supported: bool,
     /// True if its owner can also commit to a lease during an outgoing migration.
-    pub leases_in_migrations: bool,
+    pub migration_leases_supported: bool,
     /// True if its owner has committed to a lease.
-    pub leased: bool,
+    pub committed_to_lease: bool,
     /// True if it is to start, and VMs of higher priority on the same node have yet to.
     pub yields_to_priority: bool,
     /// The takeover that is not over yet: its previous owner keeps its copy.
     pub takeover: Option<TakeoverAwaitingLease>,
     /// True if the secondary may end a pair that protects, because it has lost its copy.
-    pub may_resign: bool,
+    pub secondary_may_end_pair: bool,
     /// The newest incarnation of the daemon of its owner's node.
     pub owner_incarnation: Option<Incarnation>,
 }
@@ -104,8 +104,8 @@ fn record_of(state: &ClusterState, vm: &Vm) -> VmRecordForActor {
         // Also true for every protected VM.
         autostart: vm.restarts_with_daemon(),
         failed_starts: vm.failed_starts,
-        ready: is_ready(state, vm),
-        cancel: operation.is_some_and(|operation| operation.cancel),
+        may_start: is_ready(state, vm),
+        cancel_requested: operation.is_some_and(|operation| operation.cancel_requested),
         migration_options,
         protection: vm.protection,
         pair: vm.pair.clone(),
@@ -115,14 +115,14 @@ fn record_of(state: &ClusterState, vm: &Vm) -> VmRecordForActor {
         // A queued migration cannot preserve the pair, and waits for the owner to end it (safety rule 8).
         migration_pending: vm.pair.is_some() && state.awaits_unpairing(vm.id),
         // Below these levels, some node may not understand leases, or a promise to obey one during a migration.
-        leases: state.level >= LEASES_SINCE,
-        leases_in_migrations: state.level >= MIGRATION_LEASES_SINCE,
-        leased: vm.leased,
+        leases_supported: state.level >= LEASES_SINCE,
+        migration_leases_supported: state.level >= MIGRATION_LEASES_SINCE,
+        committed_to_lease: vm.committed_to_lease,
         yields_to_priority: yields_to_priority(state, vm),
         // A lockstep takeover whose guest is not yet reported running. The former primary keeps its paused copy.
-        takeover: vm.taken,
+        takeover: vm.takeover,
         // From this level on, the log lets a secondary that has lost its copy end the pair (safety rule 10).
-        may_resign: state.level >= FAILED_TAKEOVERS_SINCE,
+        secondary_may_end_pair: state.level >= FAILED_TAKEOVERS_SINCE,
         // Such a secondary waits for the owner first, and waits afresh if the owner's daemon restarts.
         owner_incarnation: owner_node.map(|node| node.incarnation),
     }
@@ -139,9 +139,9 @@ fn yields_to_priority(state: &ClusterState, vm: &Vm) -> bool {
         VmOwnershipPhase::Stopped { .. } => true,
         // Its guest died with an earlier incarnation, no secondary continues it, and it is set to boot again.
         VmOwnershipPhase::Running { owner } => {
-            !state.is_current(owner) && vm.pair.is_none() && vm.restarts_with_daemon()
+            !state.is_current_incarnation(owner) && vm.pair.is_none() && vm.restarts_with_daemon()
         }
-        VmOwnershipPhase::Moving { .. } | VmOwnershipPhase::Arriving { .. } => false,
+        VmOwnershipPhase::Migrating { .. } | VmOwnershipPhase::SwitchedOver { .. } => false,
     };
     let is_due = |vm: &Vm| vm.effective_desired() == DesiredVmState::Running && nobody_runs(vm);
 
@@ -157,21 +157,21 @@ impl VmRecordForActor {
     pub fn needs_lease(&self) -> bool {
         let protected = self.protecting_pair().is_some();
         // An answer may be ahead of the rest of the view: the owner's recorded commitment counts.
-        self.leases && (self.protection != Protection::None || self.leased) && !protected
+        self.leases_supported && (self.protection != Protection::None || self.committed_to_lease) && !protected
     }
 
     /// True if its owner must and can propose `Leased`. After a takeover that also reports that the guest is running.
     #[must_use]
-    pub fn lacks_lease(&self) -> bool {
+    pub fn must_commit_to_lease(&self) -> bool {
         // The log takes the promise from a running VM's owner, and from a migration's source only from a later level
         // on.
         let can_propose = match self.phase {
             VmOwnershipPhase::Running { .. } => true,
-            VmOwnershipPhase::Moving { .. } => self.leases_in_migrations,
-            VmOwnershipPhase::Stopped { .. } | VmOwnershipPhase::Arriving { .. } => false,
+            VmOwnershipPhase::Migrating { .. } => self.migration_leases_supported,
+            VmOwnershipPhase::Stopped { .. } | VmOwnershipPhase::SwitchedOver { .. } => false,
         };
         // `Leased` is the owner's promise to pause the guest when its lease expires (safety rule 6).
-        can_propose && ((self.needs_lease() && !self.leased) || self.takeover.is_some())
+        can_propose && ((self.needs_lease() && !self.committed_to_lease) || self.takeover.is_some())
     }
 
     /// The effective generation of a guest that a daemon on `node` kept at `kept`, or `None` if it must not be
@@ -183,25 +183,28 @@ impl VmRecordForActor {
     #[must_use]
     pub fn kept_generation(&self, kept: Generation, node: NodeId) -> Option<Generation> {
         // A VM that has stopped or switched over to a migration target no longer continues from this copy.
-        let (VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Moving { from: owner, .. }) = &self.phase else {
+        let (VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Migrating { from: owner, .. }) = &self.phase
+        else {
             return None;
         };
         if owner.node != node {
             // Its secondary may have resumed it, and written: it still counts as kept before the takeover.
-            let was_taken_over = self.takeover_from(node).is_some() && self.follows(kept);
+            let was_taken_over = self.takeover_from(node).is_some() && self.nobody_ran_since(kept);
             return was_taken_over.then_some(kept);
         }
         // The VM is still this node's. The copy is valid unless the guest may have run since it was kept.
-        let is_newest_copy = self.generation == kept || self.follows(kept);
+        let is_newest_copy = self.generation == kept || self.nobody_ran_since(kept);
         is_newest_copy.then_some(self.generation)
     }
 
     /// True if nobody can have let the guest run between the generation `kept` and the current one.
-    pub(crate) fn follows(&self, kept: Generation) -> bool {
+    pub(crate) fn nobody_ran_since(&self, kept: Generation) -> bool {
         // The entry that claims a kept guest raises the generation by one. Two steps are safe only if the VM came back
-        // after a takeover under which the guest never ran (`in_vain`): one for the takeover, one for the return.
-        let returned =
-            self.takeover.is_some_and(|takeover| takeover.in_vain && self.takeover_from(takeover.from.node).is_none());
+        // after a takeover under which the guest never ran (`guest_never_ran`): one for the takeover, one for the
+        // return.
+        let returned = self.takeover.is_some_and(|takeover| {
+            takeover.guest_never_ran && self.takeover_from(takeover.previous_owner.node).is_none()
+        });
         self.generation == kept.next() || (returned && self.generation == kept.next().next())
     }
 
@@ -210,39 +213,39 @@ impl VmRecordForActor {
     pub fn takeover_from(&self, node: NodeId) -> Option<TakeoverAwaitingLease> {
         let takeover = self.takeover?;
         let is_owned_elsewhere = self.phase.owner().is_some_and(|owner| owner.node != node);
-        (is_owned_elsewhere && takeover.from.node == node).then_some(takeover)
+        (is_owned_elsewhere && takeover.previous_owner.node == node).then_some(takeover)
     }
 
     /// True if `owner` owns the VM in this view.
     #[must_use]
-    pub fn owned_by(&self, owner: Owner) -> bool {
+    pub fn is_owned_by(&self, owner: Owner) -> bool {
         self.phase.owner() == Some(owner)
     }
 
     /// The successor that has yet to take its place.
     #[must_use]
-    pub fn waiting_successor(&self) -> Option<PairReplacementNode> {
-        self.successor.filter(|successor| !self.owned_by(successor.to))
+    pub fn pending_successor(&self) -> Option<PairReplacementNode> {
+        self.successor.filter(|successor| !self.is_owned_by(successor.to))
     }
 
     /// The migration that promoted the successor `owner` to owner, until it reports the guest running.
     #[must_use]
     pub fn promotion_of(&self, owner: Owner) -> Option<OpId> {
         let successor = self.successor?;
-        (successor.to == owner && self.owned_by(owner)).then_some(successor.op)
+        (successor.to == owner && self.is_owned_by(owner)).then_some(successor.op)
     }
 
     /// The pair whose secondary may take over.
     #[must_use]
     pub fn protecting_pair(&self) -> Option<&LockstepPair> {
-        self.pair.as_ref().filter(|pair| pair.protects)
+        self.pair.as_ref().filter(|pair| pair.is_protecting)
     }
 
     /// True if `op` copies the VM: a migration before its switchover, a pair, or a succession.
     #[must_use]
-    pub fn copied_by(&self, op: OpId) -> bool {
-        let moving = matches!(&self.phase, VmOwnershipPhase::Moving { op: current, .. } if *current == op);
-        let succeeds = self.waiting_successor().is_some_and(|successor| successor.op == op);
+    pub fn is_copied_by(&self, op: OpId) -> bool {
+        let moving = matches!(&self.phase, VmOwnershipPhase::Migrating { op: current, .. } if *current == op);
+        let succeeds = self.pending_successor().is_some_and(|successor| successor.op == op);
         moving || succeeds || self.pair.as_ref().is_some_and(|pair| pair.op == op)
     }
 }

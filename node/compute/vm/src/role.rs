@@ -37,15 +37,15 @@ pub(crate) enum VmRole {
     /// The guest runs here.
     Running(RunningRole),
     /// The guest is migrating to another node, running or paused.
-    Source(MigrationSourceRole),
+    MigrationSource(MigrationSourceRole),
     /// This node is the target of a migration.
-    Sink(MigrationTargetRole),
+    MigrationTarget(MigrationTargetRole),
     /// A copy is kept here for lockstep.
     Secondary(SecondaryRole),
     /// A lockstep migration has made that copy the primary; it is being loaded.
-    Successor(PromotedSuccessorRole),
+    PromotedSuccessor(PromotedSuccessorRole),
     /// The guest is paused: for the next incarnation of this daemon, or until its secondary runs it.
-    Keeping(KeptGuestRole),
+    KeptGuest(KeptGuestRole),
     /// The guest has stopped; that must be committed before its machine is destroyed.
     Releasing(ReleasingRole),
     /// The machine is being destroyed.
@@ -71,11 +71,11 @@ impl VmRole {
             Self::Idle(_) => VmRoleActivityKind::Idle,
             Self::Starting(_) => VmRoleActivityKind::Starting,
             Self::Running(running) => running.activity(),
-            Self::Source(source) => source.activity(),
-            Self::Sink(sink) => sink.activity(),
+            Self::MigrationSource(source) => source.activity(),
+            Self::MigrationTarget(sink) => sink.activity(),
             Self::Secondary(secondary) => secondary.activity(),
-            Self::Successor(_) => VmRoleActivityKind::Resuming,
-            Self::Keeping(_) => VmRoleActivityKind::WaitingForDaemon,
+            Self::PromotedSuccessor(_) => VmRoleActivityKind::Resuming,
+            Self::KeptGuest(_) => VmRoleActivityKind::WaitingForDaemon,
             Self::Releasing(_) => VmRoleActivityKind::Stopping,
             Self::Discarding(_) => VmRoleActivityKind::Ending,
         }
@@ -87,11 +87,11 @@ impl VmRole {
             Self::Idle(idle) => idle.step(core, fx),
             Self::Starting(starting) => starting.step(core, fx),
             Self::Running(running) => running.step(core, fx),
-            Self::Source(source) => source.step(core, fx),
-            Self::Sink(sink) => sink.step(core, fx),
+            Self::MigrationSource(source) => source.step(core, fx),
+            Self::MigrationTarget(sink) => sink.step(core, fx),
             Self::Secondary(secondary) => secondary.step(core, fx),
-            Self::Successor(successor) => successor.step(core, fx),
-            Self::Keeping(keeping) => keeping.step(core, fx),
+            Self::PromotedSuccessor(successor) => successor.step(core, fx),
+            Self::KeptGuest(keeping) => keeping.step(core, fx),
             Self::Releasing(releasing) => releasing.step(core, fx),
             // Nothing may begin until the machine is gone. The event `Discarded` ends this role.
             Self::Discarding(DestroyingMachineRole) => RoleTransition::Stay(Self::Discarding(DestroyingMachineRole)),
@@ -103,8 +103,8 @@ impl VmRole {
         match self {
             Self::Starting(starting) => starting.handle(event),
             Self::Running(running) => running.handle(event),
-            Self::Source(source) => source.handle(now, event),
-            Self::Sink(sink) => sink.handle(event),
+            Self::MigrationSource(source) => source.handle(now, event),
+            Self::MigrationTarget(sink) => sink.handle(event),
             Self::Secondary(secondary) => secondary.handle(now, event),
             Self::Discarding(DestroyingMachineRole) => {
                 // The machine is gone, so the VM may use this node again. Other events are late reports from it.
@@ -112,8 +112,8 @@ impl VmRole {
                     *self = Self::Idle(IdleRole::new(now));
                 }
             }
-            Self::Successor(successor) => successor.handle(event),
-            Self::Keeping(keeping) => keeping.handle(event),
+            Self::PromotedSuccessor(successor) => successor.handle(event),
+            Self::KeptGuest(keeping) => keeping.handle(event),
             Self::Releasing(releasing) => releasing.handle(&event),
             // An idle node has no machine or connection, so the event belongs to an earlier role.
             Self::Idle(_) => {}
@@ -122,7 +122,7 @@ impl VmRole {
 
     /// A read of the log has ended, after this time in milliseconds.
     pub(crate) fn on_confirmed(&mut self, took_ms: u32) {
-        if let Self::Source(source) = self {
+        if let Self::MigrationSource(source) = self {
             source.on_confirmed(took_ms);
         }
     }
@@ -131,12 +131,12 @@ impl VmRole {
     pub(crate) fn deadline(&self, core: &VmCore) -> Option<Millis> {
         match self {
             Self::Idle(idle) => idle.deadline(core),
-            Self::Source(source) => source.deadline(core),
-            Self::Sink(sink) => sink.deadline(core),
+            Self::MigrationSource(source) => source.deadline(core),
+            Self::MigrationTarget(sink) => sink.deadline(core),
             Self::Secondary(secondary) => secondary.deadline(core),
             Self::Running(running) => running.deadline(core),
-            Self::Keeping(keeping) => keeping.deadline(),
-            Self::Starting(_) | Self::Successor(_) | Self::Releasing(_) | Self::Discarding(_) => None,
+            Self::KeptGuest(keeping) => keeping.deadline(),
+            Self::Starting(_) | Self::PromotedSuccessor(_) | Self::Releasing(_) | Self::Discarding(_) => None,
         }
     }
 }

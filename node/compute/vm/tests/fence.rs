@@ -8,7 +8,7 @@ fn fenced_guest_is_unlocked_by_a_later_read() {
     let before = rig.core.confirming_ticket();
 
     let fx = rig.send(VmEvent::FenceExpired);
-    assert!(matches!(fx[..], [VmEffect::Confirm { .. }]), "an earlier confirmation must not unlock it: {fx:?}");
+    assert!(matches!(fx[..], [VmEffect::ConfirmView { .. }]), "an earlier confirmation must not unlock it: {fx:?}");
     assert!(rig.core.is_fenced());
     assert_eq!(rig.core.confirming_ticket(), None);
 
@@ -35,7 +35,7 @@ fn stalled_node_discards_vm_owned_elsewhere() {
     let fx = rig.send(VmEvent::FenceExpired);
 
     let gone = rig.commit(7, running(OTHER));
-    assert_eq!(gone, [VmEffect::CloseGate, VmEffect::Discard]);
+    assert_eq!(gone, [VmEffect::CloseGate, VmEffect::DiscardMachine]);
     assert!(!rig.confirm(&fx, 2).contains(&VmEffect::Unlock));
     assert!(!rig.core.is_fenced());
 }

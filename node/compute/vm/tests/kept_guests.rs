@@ -13,12 +13,12 @@ fn restoring() -> VmCoreTestRig {
 #[test]
 fn guest_is_paused_before_it_is_kept() {
     let mut rig = VmCoreTestRig::with_running_guest();
-    assert_eq!(rig.send(VmEvent::Keep), [VmEffect::Pause]);
+    assert_eq!(rig.send(VmEvent::KeepRequested), [VmEffect::Pause]);
     assert!(rig.core.keep_status() == GuestPreservationStatus::InProgress);
-    assert_eq!(rig.send(VmEvent::Paused), [VmEffect::Keep { generation: Generation(5) }]);
-    assert_eq!(rig.core.gate(), None);
+    assert_eq!(rig.send(VmEvent::Paused), [VmEffect::KeepGuest { generation: Generation(5) }]);
+    assert_eq!(rig.core.gate_open_for(), None);
     assert!(rig.core.keep_status() == GuestPreservationStatus::InProgress);
-    assert!(rig.send(VmEvent::Kept).is_empty());
+    assert!(rig.send(VmEvent::GuestKept).is_empty());
     assert_eq!(rig.core.keep_status(), GuestPreservationStatus::Done);
     assert!(rig.wait(60_000).is_empty());
     assert!(rig.send(VmEvent::LeaderLost).is_empty(), "it belongs to the next incarnation");
@@ -27,7 +27,7 @@ fn guest_is_paused_before_it_is_kept() {
 #[test]
 fn guest_that_cannot_be_kept_resumes() {
     let mut rig = VmCoreTestRig::with_running_guest();
-    rig.send(VmEvent::Keep);
+    rig.send(VmEvent::KeepRequested);
     rig.send(VmEvent::Paused);
     let fx = rig.send(VmEvent::KeepFailed("the disk is full".into()));
     let fx = if resumes(&fx) { fx } else { rig.confirm(&fx, 2) };
@@ -43,7 +43,7 @@ fn guest_that_cannot_be_kept_resumes() {
 fn keeping_a_guest_aborts_its_migration() {
     let mut rig = VmCoreTestRig::with_running_guest();
     rig.commit(5, migrating_out(OP));
-    assert_aborts(&rig.send(VmEvent::Keep), "restarted");
+    assert_aborts(&rig.send(VmEvent::KeepRequested), "restarted");
     assert_contains(&rig.commit(5, running(ME)), &VmEffect::Pause);
 }
 
@@ -53,11 +53,11 @@ fn kept_guest_is_restored_only_once() {
     // Even without autostart: the guest never stopped.
     rig.record.autostart = false;
     let fx = rig.commit(5, running(ME_BEFORE));
-    let expected = VmCommand::Continue { vm: VM, expect: Generation(5), incarnation: ME.incarnation };
+    let expected = VmCommand::ResumeKeptGuest { vm: VM, expect: Generation(5), incarnation: ME.incarnation };
     assert_eq!(proposed(&fx), Some(&expected));
     assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::RestoreKept { generation: Generation(6) }]);
     assert_contains(&rig.send(VmEvent::MachineReady), &VmEffect::Resume { generation: Generation(6) });
-    assert_eq!(rig.send(VmEvent::Resumed), [VmEffect::Announce]);
+    assert_eq!(rig.send(VmEvent::Resumed), [VmEffect::AnnounceNics]);
 
     // A later incarnation finds the same state but does not restore it: the generation has advanced.
     let mut later = VmCoreTestRig::with_kept_guest(5);
@@ -88,9 +88,9 @@ fn restored_guest_gets_a_pending_shutdown() {
 fn guest_that_cannot_be_restored_reboots() {
     let mut rig = restoring();
     // The restore is retried until the kept guest proves unusable.
-    assert_eq!(rig.send(VmEvent::MachineFailed("there is no bridge yet".into())), [VmEffect::Discard]);
+    assert_eq!(rig.send(VmEvent::MachineFailed("there is no bridge yet".into())), [VmEffect::DiscardMachine]);
     rig.send(VmEvent::Discarded);
-    let fx = rig.wait(LIMITS.restart_ms);
+    let fx = rig.wait(LIMITS.start_backoff_ms);
     let fx = if fx.contains(&VmEffect::RestoreKept { generation: Generation(6) }) { fx } else { rig.confirm(&fx, 2) };
     assert_eq!(fx, [VmEffect::RestoreKept { generation: Generation(6) }]);
     let failure = VmStopCause::StartFailed("its memory is gone".into());
@@ -98,7 +98,7 @@ fn guest_that_cannot_be_restored_reboots() {
     rig.record.failed_starts = 1;
     rig.commit(7, VmOwnershipPhase::Stopped { cause: failure });
     rig.send(VmEvent::Discarded);
-    let fx = rig.wait(A_SECOND + LIMITS.restart_ms);
+    let fx = rig.wait(A_SECOND + LIMITS.start_backoff_ms);
     assert_eq!(rig.reply(&fx, owned(8)), [VmEffect::Launch { standby: false, generation: Generation(8) }]);
 }
 
@@ -108,8 +108,8 @@ fn restored_guest_waits_for_disks_until_timeout() {
     assert!(resumes(&rig.send(VmEvent::MachineReady)));
     let failure = || VmEvent::NotResumed("no replica can be reached".into());
     assert!(rig.send(failure()).is_empty(), "it is the only copy");
-    assert_eq!((rig.core.activity(), rig.core.gate()), (VmRoleActivityKind::Resuming, None));
-    let fx = rig.wait(LIMITS.restart_ms);
+    assert_eq!((rig.core.activity(), rig.core.gate_open_for()), (VmRoleActivityKind::Resuming, None));
+    let fx = rig.wait(LIMITS.start_backoff_ms);
     let fx = if resumes(&fx) { fx } else { rig.confirm(&fx, 2) };
     assert!(resumes(&fx), "{fx:?}");
 
@@ -127,13 +127,13 @@ fn machine_exit_during_resume_is_not_retried() {
 #[test]
 fn exit_before_restore_leaves_kept_guest_untouched() {
     let mut rig = VmCoreTestRig::with_kept_guest(5);
-    rig.send(VmEvent::Keep);
+    rig.send(VmEvent::KeepRequested);
     assert!(rig.commit(5, running(ME_BEFORE)).is_empty());
 
     // Even if it already owns the VM.
     let mut rig = VmCoreTestRig::with_kept_guest(5);
     let fx = rig.commit(5, running(ME_BEFORE));
-    rig.send(VmEvent::Keep);
+    rig.send(VmEvent::KeepRequested);
     assert!(!rig.reply(&fx, owned(6)).iter().any(|effect| matches!(effect, VmEffect::RestoreKept { .. })));
 }
 
@@ -141,8 +141,8 @@ fn exit_before_restore_leaves_kept_guest_untouched() {
 fn guest_being_kept_still_needs_its_lease() {
     let mut rig = VmCoreTestRig::with_running_guest();
     rig.record.protection = Protection::Restart;
-    rig.record.leased = true;
+    rig.record.committed_to_lease = true;
     rig.publish();
-    rig.send(VmEvent::Keep);
+    rig.send(VmEvent::KeepRequested);
     assert!(rig.core.needs_lease(), "it runs until it is paused");
 }

@@ -6,7 +6,7 @@ use crate::rig::*;
 fn newly_protected() -> (VmCoreTestRig, Effects) {
     let mut rig = VmCoreTestRig::with_running_guest();
     rig.record.protection = Protection::Restart;
-    rig.record.leased = false;
+    rig.record.committed_to_lease = false;
     let fx = rig.publish();
     (rig, fx)
 }
@@ -16,7 +16,7 @@ fn owner_commits_to_lease_once_and_only_if_needed() {
     let (mut rig, fx) = newly_protected();
     assert!(rig.core.needs_lease());
     assert!(
-        matches!(&fx[..], [VmEffect::Propose { command, .. }] if matches!(**command, Command::Vm(VmCommand::Leased { .. }))),
+        matches!(&fx[..], [VmEffect::Propose { command, .. }] if matches!(**command, Command::Vm(VmCommand::CommitToLease { .. }))),
         "{fx:?}"
     );
     assert!(rig.reply(&fx, owned(5)).is_empty());
@@ -27,15 +27,15 @@ fn owner_commits_to_lease_once_and_only_if_needed() {
 
     // A cluster with older nodes does not use leases.
     rig.record.protection = Protection::Restart;
-    rig.record.leases = false;
-    rig.record.leased = false;
+    rig.record.leases_supported = false;
+    rig.record.committed_to_lease = false;
     assert!(rig.publish().is_empty() && !rig.core.needs_lease());
 }
 
 #[test]
 fn owner_commits_to_lease_during_migration() {
-    let moving = VmOwnershipPhase::Moving { op: OP, from: ME, to: OTHER };
-    let proposes = |fx: &Effects| matches!(proposed(fx), Some(VmCommand::Leased { .. }));
+    let moving = VmOwnershipPhase::Migrating { op: OP, from: ME, to: OTHER };
+    let proposes = |fx: &Effects| matches!(proposed(fx), Some(VmCommand::CommitToLease { .. }));
     // Its pair has just ended for the migration.
     let mut rig = VmCoreTestRig::with_running_guest();
     rig.record.protection = Protection::Lockstep;
@@ -45,7 +45,7 @@ fn owner_commits_to_lease_during_migration() {
     // Older nodes would not understand it.
     let mut rig = VmCoreTestRig::with_running_guest();
     rig.record.protection = Protection::Lockstep;
-    rig.record.leases_in_migrations = false;
+    rig.record.migration_leases_supported = false;
     let fx = rig.commit(5, moving);
     assert!(!proposes(&fx), "{fx:?}");
 }
@@ -54,10 +54,10 @@ fn owner_commits_to_lease_during_migration() {
 fn lease_commitment_counts_if_another_outcome_overtakes_it() {
     let mut rig = VmCoreTestRig::with_running_guest();
     rig.record.protection = Protection::Restart;
-    rig.record.leased = false;
+    rig.record.committed_to_lease = false;
     let (lease, _) = proposal(&rig.commit(5, migrating_out(OP))).expect("it commits to a lease");
     rig.record.protection = Protection::None;
-    rig.record.cancel = true;
+    rig.record.cancel_requested = true;
     let abort = rig.publish();
 
     // The VM is protected again, and one entry has both proposals. Only their outcomes reach this node.
@@ -65,7 +65,7 @@ fn lease_commitment_counts_if_another_outcome_overtakes_it() {
     rig.send(VmEvent::ProposalApplied { ticket: lease, index: rig.index, outcome: owned(5) });
     assert!(rig.core.needs_lease());
 
-    rig.record.cancel = false;
+    rig.record.cancel_requested = false;
     rig.commit(5, running(ME));
     assert!(!rig.core.needs_lease(), "the log shows that the protection has ended since");
 }
@@ -79,12 +79,12 @@ fn lease_commitment_of_source_binds_the_target() {
     rig.commit(5, migrating_in(OP));
     rig.send(VmEvent::MachineReady);
     let fx = rig.send(received(rig.now));
-    rig.send(VmEvent::Loaded);
+    rig.send(VmEvent::DeviceStateLoaded);
     rig.reply(&fx, owned(6));
     let fx = rig.send(VmEvent::CommittedToRun);
     assert!(resumes(&fx) && rig.core.needs_lease(), "{fx:?}");
 
-    rig.commit(6, VmOwnershipPhase::Arriving { op: OP, from: OTHER, to: ME });
+    rig.commit(6, VmOwnershipPhase::SwitchedOver { op: OP, from: OTHER, to: ME });
     assert!(!rig.core.needs_lease(), "the committed state has no protection");
 }
 
@@ -95,13 +95,13 @@ fn guest_without_lease_pauses_until_confirmed() {
     assert_contains(&rig.send(VmEvent::FenceExpired), &VmEffect::Pause);
     assert_eq!(rig.core.activity(), VmRoleActivityKind::WaitingForLease);
     rig.send(VmEvent::Paused);
-    assert_eq!(rig.core.gate(), None);
+    assert_eq!(rig.core.gate_open_for(), None);
     assert!(rig.wait(60_000).iter().all(|effect| !matches!(effect, VmEffect::Resume { .. })), "no timer resumes it");
 
     let fx = rig.send(VmEvent::LeaderLost);
     assert_contains(&rig.confirm(&fx, 3), &VmEffect::Resume { generation: Generation(5) });
     let fx = rig.send(VmEvent::Resumed);
-    assert_eq!((rig.core.activity(), fx), (VmRoleActivityKind::Running, vec![VmEffect::Announce]));
+    assert_eq!((rig.core.activity(), fx), (VmRoleActivityKind::Running, vec![VmEffect::AnnounceNics]));
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn guest_restarted_elsewhere_is_discarded() {
     rig.send(VmEvent::Paused);
     rig.record.home = OTHER.node;
     let fx = rig.commit(6, VmOwnershipPhase::Stopped { cause: VmStopCause::HostLost("n1 fell silent".into()) });
-    assert_contains(&fx, &VmEffect::Discard);
+    assert_contains(&fx, &VmEffect::DiscardMachine);
 }
 
 #[test]
@@ -137,5 +137,5 @@ fn resuming_guest_survives_a_pair_generation_change() {
     let fx = rig.send(VmEvent::LeaderLost);
     assert_contains(&rig.confirm(&fx, 3), &VmEffect::Resume { generation: Generation(5) });
     let fx = rig.commit(6, running(ME));
-    assert!(!fx.contains(&VmEffect::Discard), "it has run, and no other owner was in between: {fx:?}");
+    assert!(!fx.contains(&VmEffect::DiscardMachine), "it has run, and no other owner was in between: {fx:?}");
 }

@@ -12,10 +12,10 @@ fn start_claims_launches_then_resumes() {
     assert_eq!(fx.len(), 1, "nothing is created before the commit: {fx:?}");
 
     assert_eq!(rig.reply(&fx, owned(5)), [VmEffect::Launch { standby: false, generation: Generation(5) }]);
-    assert_eq!(rig.core.gate(), None);
+    assert_eq!(rig.core.gate_open_for(), None);
 
     assert_eq!(rig.send(VmEvent::MachineReady), [VmEffect::Resume { generation: Generation(5) }]);
-    assert_eq!(rig.core.gate(), Some(Generation(5)));
+    assert_eq!(rig.core.gate_open_for(), Some(Generation(5)));
 
     assert!(rig.send(VmEvent::Resumed).is_empty());
     assert_eq!(rig.core.activity(), VmRoleActivityKind::Running);
@@ -51,9 +51,9 @@ fn stopped_or_remote_vm_is_ignored() {
 #[test]
 fn claim_waits_for_volume_creation() {
     let mut rig = VmCoreTestRig::new();
-    rig.record.ready = false;
+    rig.record.may_start = false;
     assert!(rig.publish().is_empty(), "the log would refuse it, again and again");
-    rig.record.ready = true;
+    rig.record.may_start = true;
     assert!(claims(&rig.publish()));
 }
 
@@ -63,7 +63,7 @@ fn start_after_leader_loss_needs_a_fresh_read() {
 
     rig.send(VmEvent::LeaderLost);
     let first = rig.send(VmEvent::MachineReady);
-    assert!(matches!(first[..], [VmEffect::Confirm { .. }]), "{first:?}");
+    assert!(matches!(first[..], [VmEffect::ConfirmView { .. }]), "{first:?}");
 
     let second = rig.send(VmEvent::LeaderLost);
     let fx = rig.confirm(&first, 2);
@@ -80,14 +80,14 @@ fn failed_start_is_retried_with_backoff() {
     let cause = VmStopCause::StartFailed("no memory".into());
     assert_releases(&fx, &cause);
 
-    assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::Discard]);
+    assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::DiscardMachine]);
     rig.record.failed_starts = 2;
     rig.commit(6, VmOwnershipPhase::Stopped { cause });
 
     assert!(rig.send(VmEvent::Discarded).is_empty(), "it waits");
-    assert_eq!(rig.core.deadline(), Some(rig.now + 2 * LIMITS.restart_ms));
-    assert!(rig.wait(LIMITS.restart_ms).is_empty());
-    let fx = rig.wait(LIMITS.restart_ms);
+    assert_eq!(rig.core.deadline(), Some(rig.now + 2 * LIMITS.start_backoff_ms));
+    assert!(rig.wait(LIMITS.start_backoff_ms).is_empty());
+    let fx = rig.wait(LIMITS.start_backoff_ms);
     assert!(claims(&fx), "{fx:?}");
 }
 
@@ -101,7 +101,7 @@ fn powered_off_machine_stays_until_release_commits() {
     assert_releases(&fx, &VmStopCause::GuestPowerOff);
     assert!(rig.wait(A_SECOND).is_empty(), "a missing reply is not a success");
 
-    assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::Discard]);
+    assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::DiscardMachine]);
     rig.record.desired = DesiredVmState::Stopped { force: false };
     rig.commit(6, STOPPED);
     assert!(rig.send(VmEvent::Discarded).is_empty());
@@ -115,7 +115,7 @@ fn a_stop_presses_the_power_button_once() {
 
     assert_eq!(rig.publish(), [VmEffect::PowerButton]);
     assert!(rig.publish().is_empty());
-    assert_eq!(rig.core.gate(), Some(Generation(5)), "the guest may take its time");
+    assert_eq!(rig.core.gate_open_for(), Some(Generation(5)), "the guest may take its time");
 
     rig.send(VmEvent::GuestOff);
     assert_releases(&rig.send(VmEvent::DisksFlushed), &VmStopCause::Operator);
@@ -138,7 +138,7 @@ fn a_forced_stop_does_not_wait_for_the_disks_of_a_guest_that_is_off() {
 fn powered_off_guest_is_discarded_on_ownership_loss() {
     let mut rig = VmCoreTestRig::with_running_guest();
     rig.send(VmEvent::GuestOff);
-    assert_eq!(rig.commit(6, running(OTHER)), [VmEffect::Discard]);
+    assert_eq!(rig.commit(6, running(OTHER)), [VmEffect::DiscardMachine]);
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn forced_stop_releases_without_guest_shutdown() {
     let fx = rig.publish();
     assert_eq!(fx.first(), Some(&VmEffect::CloseGate));
     assert_releases(&fx, &VmStopCause::Operator);
-    assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::Discard]);
+    assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::DiscardMachine]);
 }
 
 #[test]
@@ -166,21 +166,21 @@ fn failed_guest_is_released_before_discard() {
     let fx = rig.send(VmEvent::GuestFailed("KVM gave up".into()));
     assert_eq!(fx.first(), Some(&VmEffect::CloseGate));
     assert_releases(&fx, &VmStopCause::QemuEnded("KVM gave up".into()));
-    assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::Discard]);
+    assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::DiscardMachine]);
 }
 
 #[test]
 fn a_guest_that_hangs_restarts_through_the_log() {
     let mut rig = VmCoreTestRig::with_running_guest();
     let fx = rig.send(VmEvent::GuestHung);
-    let hung = VmCommand::Hung { vm: VM, expect: Generation(5), incarnation: ME.incarnation };
+    let hung = VmCommand::ReportHang { vm: VM, expect: Generation(5), incarnation: ME.incarnation };
     assert_eq!((proposed(&fx), fx.len()), (Some(&hung), 1), "its machine stays until the log agrees: {fx:?}");
     assert!(rig.publish().is_empty(), "once is enough");
 
     let fx = rig.reply(&fx, owned(5));
     assert_eq!(fx.first(), Some(&VmEffect::CloseGate));
     assert_releases(&fx, &VmStopCause::Operator);
-    assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::Discard]);
+    assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::DiscardMachine]);
 
     rig.commit(6, STOPPED);
     let fx = rig.send(VmEvent::Discarded);
@@ -198,7 +198,7 @@ fn watchdog_has_a_grace_period_after_disk_stall() {
     assert!(rig.send(VmEvent::GuestHung).is_empty(), "not a whole period yet");
     rig.wait(1);
     let fx = rig.send(VmEvent::GuestHung);
-    assert!(matches!(proposed(&fx), Some(VmCommand::Hung { .. })), "{fx:?}");
+    assert!(matches!(proposed(&fx), Some(VmCommand::ReportHang { .. })), "{fx:?}");
 }
 
 #[test]
@@ -207,16 +207,16 @@ fn hang_during_shutdown_is_reported() {
     rig.record.desired = DesiredVmState::Stopped { force: false };
     rig.publish();
     let fx = rig.send(VmEvent::GuestHung);
-    assert!(matches!(proposed(&fx), Some(VmCommand::Hung { .. })), "{fx:?}");
+    assert!(matches!(proposed(&fx), Some(VmCommand::ReportHang { .. })), "{fx:?}");
 }
 
 #[test]
 fn failed_resume_releases_the_vm() {
     let mut rig = VmCoreTestRig::launching();
     rig.send(VmEvent::MachineReady);
-    assert_eq!(rig.core.gate(), Some(Generation(5)));
+    assert_eq!(rig.core.gate_open_for(), Some(Generation(5)));
     assert_releases(&rig.send(VmEvent::NotResumed("no bridge".into())), &VmStopCause::QemuEnded("no bridge".into()));
-    assert_eq!(rig.core.gate(), None);
+    assert_eq!(rig.core.gate_open_for(), None);
 }
 
 #[test]
@@ -262,13 +262,13 @@ fn granted_claim_overrides_a_stale_view() {
 fn an_older_view_changes_nothing() {
     let mut rig = VmCoreTestRig::with_running_guest();
     assert!(rig.send(VmEvent::ViewUpdated(VmReplicatedState::EMPTY)).is_empty());
-    assert_eq!(rig.core.gate(), Some(Generation(5)));
+    assert_eq!(rig.core.gate_open_for(), Some(Generation(5)));
 }
 
 /// The target may have everything, and be about to propose the switchover.
 #[test]
 fn restarted_source_waits_for_its_target() {
-    let moving = VmOwnershipPhase::Moving { op: OP, from: ME_BEFORE, to: OTHER };
+    let moving = VmOwnershipPhase::Migrating { op: OP, from: ME_BEFORE, to: OTHER };
     let mut rig = VmCoreTestRig::new();
     let fx = rig.commit(4, moving.clone());
     assert_eq!(proposed(&fx), None, "{fx:?}");
@@ -288,7 +288,7 @@ fn restarted_source_waits_for_its_target() {
 #[test]
 fn wait_for_target_restarts_on_leader_change() {
     let mut rig = VmCoreTestRig::new();
-    rig.commit(4, VmOwnershipPhase::Moving { op: OP, from: ME_BEFORE, to: OTHER });
+    rig.commit(4, VmOwnershipPhase::Migrating { op: OP, from: ME_BEFORE, to: OTHER });
     rig.wait(LIMITS.switchover_ms - 1);
     assert_eq!(proposed(&rig.send(VmEvent::LeaderLost)), None);
     assert_eq!(rig.core.deadline(), Some(rig.now + LIMITS.switchover_ms));

@@ -8,7 +8,7 @@ fn primary_continues_alone_only_after_commit() {
     let fx = rig.send(session_lost());
     assert!(ends_pair(&fx) && fx.len() == 1, "nothing is released before it is committed: {fx:?}");
     assert_eq!(rig.reply(&fx, owned(7)), [VmEffect::Unpair { generation: Generation(7) }]);
-    assert_eq!(rig.core.gate(), Some(Generation(7)));
+    assert_eq!(rig.core.gate_open_for(), Some(Generation(7)));
 }
 
 #[test]
@@ -18,8 +18,8 @@ fn primary_releases_no_output_after_takeover() {
     rig.record.pair = None;
     rig.record.home = OTHER.node;
     let fx = rig.commit(7, running(OTHER));
-    assert!(fx.contains(&VmEffect::CloseGate) && fx.contains(&VmEffect::Discard), "{fx:?}");
-    assert_eq!(rig.core.gate(), None);
+    assert!(fx.contains(&VmEffect::CloseGate) && fx.contains(&VmEffect::DiscardMachine), "{fx:?}");
+    assert_eq!(rig.core.gate_open_for(), None);
 }
 
 #[test]
@@ -29,7 +29,7 @@ fn guest_without_lease_waits_for_pairing_result() {
     let fx = rig.send(VmEvent::FenceExpired);
     assert_contains(&fx, &VmEffect::Pause);
     rig.send(VmEvent::Paused);
-    // The read may predate the `Paired` entry.
+    // The read may predate the `ActivatePair` entry.
     let fx = rig.confirm(&fx, 6);
     assert!(!resumes(&fx), "{fx:?}");
     assert_contains(&rig.reply(&paired, owned(6)), &VmEffect::Resume { generation: Generation(6) });
@@ -41,14 +41,14 @@ fn failed_copy_does_not_affect_the_guest() {
     let fx = rig.send(VmEvent::PeerRefused("the standby does not start".into()));
     assert!(ends_pair(&fx));
     assert_eq!(rig.reply(&fx, owned(5)), [VmEffect::Unpair { generation: Generation(5) }]);
-    assert_eq!((rig.core.activity(), rig.core.gate()), (VmRoleActivityKind::Running, Some(Generation(5))));
+    assert_eq!((rig.core.activity(), rig.core.gate_open_for()), (VmRoleActivityKind::Running, Some(Generation(5))));
 }
 
 #[test]
 fn long_takeover_reason_is_truncated() {
     let mut rig = secondary_with_copy();
-    rig.send(VmEvent::OwnerLost { reason: "x".repeat(100_000), last: rig.now });
-    rig.send(VmEvent::Loaded);
+    rig.send(VmEvent::OwnerLost { reason: "x".repeat(100_000), acknowledged_at: rig.now });
+    rig.send(VmEvent::DeviceStateLoaded);
     let fx = rig.wait(LIMITS.pair_fence_ms);
     let Some(VmCommand::TakeOver { reason, .. }) = proposed(&fx) else { panic!("{fx:?}") };
     assert_eq!(reason.len(), pollux_state::limits::TEXT_MAX);
@@ -58,8 +58,12 @@ fn long_takeover_reason_is_truncated() {
 fn secondary_takes_over_once_primary_is_fenced() {
     let mut rig = secondary_with_copy();
     let fx = rig.send(owner_lost(&rig));
-    assert_eq!(fx, [VmEffect::CloseCopy, VmEffect::Load], "what is acknowledged from here on would be released");
-    assert!(proposed(&rig.send(VmEvent::Loaded)).is_none(), "the primary may not be fenced yet");
+    assert_eq!(
+        fx,
+        [VmEffect::StopAcceptingEpochs, VmEffect::LoadDeviceState],
+        "what is acknowledged from here on would be released"
+    );
+    assert!(proposed(&rig.send(VmEvent::DeviceStateLoaded)).is_none(), "the primary may not be fenced yet");
 
     let fx = rig.wait(LIMITS.pair_fence_ms);
     assert!(takes_over(&fx), "{fx:?}");
@@ -68,8 +72,8 @@ fn secondary_takes_over_once_primary_is_fenced() {
     assert_eq!(fx, [VmEffect::CommitToTakeOver { op: OP }], "until then the owner's copy may be the one that counts");
     let fx = rig.send(VmEvent::CommittedToRun);
     assert!(resumes(&fx), "{fx:?}");
-    assert_eq!(rig.core.gate(), Some(Generation(7)));
-    assert!(rig.send(VmEvent::Resumed).contains(&VmEffect::Announce));
+    assert_eq!(rig.core.gate_open_for(), Some(Generation(7)));
+    assert!(rig.send(VmEvent::Resumed).contains(&VmEffect::AnnounceNics));
 }
 
 #[test]
@@ -78,14 +82,14 @@ fn secondary_discards_copy_when_primary_continues_alone() {
     let fx = rig.wait(LIMITS.pair_fence_ms);
     assert!(takes_over(&fx));
     rig.record.pair = None;
-    assert_contains(&rig.commit(7, running(OTHER)), &VmEffect::Discard);
+    assert_contains(&rig.commit(7, running(OTHER)), &VmEffect::DiscardMachine);
 }
 
 /// Until then the VM could not restart elsewhere if the primary's host is dead too.
 #[test]
 fn a_secondary_that_has_lost_its_copy_ends_the_pair_if_the_owner_does_not() {
     let mut rig = secondary_with_copy();
-    assert!(rig.send(qemu_killed()).contains(&VmEffect::Discard));
+    assert!(rig.send(qemu_killed()).contains(&VmEffect::DiscardMachine));
     assert!(rig.send(VmEvent::Discarded).is_empty());
     assert!(rig.wait(2 * LIMITS.take_over_ms - 1).is_empty(), "a live primary continues alone");
     assert_eq!(rig.core.deadline(), Some(rig.now + 1));
@@ -131,15 +135,15 @@ fn exiting_daemon_hands_off_protected_guests() {
 fn a_guest_that_no_secondary_can_take_over_waits_for_the_next_daemon() {
     let mut rig = exiting();
     assert_eq!(rig.core.keep_status(), GuestPreservationStatus::NotRequested, "its secondary has everything, too");
-    assert!(rig.send(VmEvent::HandOffTimedOut).contains(&VmEffect::Pause));
-    assert_eq!(rig.send(VmEvent::Paused), [VmEffect::Keep { generation: rig.record.generation }]);
-    rig.send(VmEvent::Kept);
+    assert!(rig.send(VmEvent::TakeoverTimedOut).contains(&VmEffect::Pause));
+    assert_eq!(rig.send(VmEvent::Paused), [VmEffect::KeepGuest { generation: rig.record.generation }]);
+    rig.send(VmEvent::GuestKept);
     assert_eq!(rig.core.keep_status(), GuestPreservationStatus::Done);
 
     // Without a next daemon it ends with this one.
     let mut rig = protected();
     rig.send(VmEvent::DaemonExiting);
-    assert!(rig.send(VmEvent::HandOffTimedOut).is_empty());
+    assert!(rig.send(VmEvent::TakeoverTimedOut).is_empty());
 }
 
 #[test]
@@ -148,20 +152,20 @@ fn guest_is_kept_if_secondary_is_lost_during_exit() {
     let mut rig = exiting();
     rig.record.pair = None;
     assert_eq!(rig.commit(7, running(ME)), [VmEffect::Pause]);
-    assert_eq!(rig.send(VmEvent::Paused), [VmEffect::Keep { generation: Generation(7) }]);
+    assert_eq!(rig.send(VmEvent::Paused), [VmEffect::KeepGuest { generation: Generation(7) }]);
 
     // The same while the guest is being paused, and while it is being saved.
     let mut rig = exiting();
-    rig.send(VmEvent::HandOffTimedOut);
+    rig.send(VmEvent::TakeoverTimedOut);
     rig.record.pair = None;
     assert!(rig.commit(7, running(ME)).is_empty());
-    assert_eq!(rig.send(VmEvent::Paused), [VmEffect::Keep { generation: Generation(7) }]);
+    assert_eq!(rig.send(VmEvent::Paused), [VmEffect::KeepGuest { generation: Generation(7) }]);
     let mut rig = exiting();
-    rig.send(VmEvent::HandOffTimedOut);
+    rig.send(VmEvent::TakeoverTimedOut);
     rig.send(VmEvent::Paused);
     rig.record.pair = None;
     assert!(rig.commit(7, running(ME)).is_empty());
-    rig.send(VmEvent::Kept);
+    rig.send(VmEvent::GuestKept);
     assert_eq!(rig.core.keep_status(), GuestPreservationStatus::Done);
 }
 
@@ -194,12 +198,12 @@ fn copy_is_kept_while_it_may_be_the_last() {
     rig.record.pair = pair(ME, false);
     rig.record.generation = Generation(7);
     rig.publish();
-    // The primary committed `Paired` and was lost before this node saw the entry.
+    // The primary committed `ActivatePair` and was lost before this node saw the entry.
     let fx = rig.send(owner_lost(&rig));
     assert!(ends_pair(&fx) && fx.len() == 1, "{fx:?}");
     rig.record.pair = pair(ME, true);
     let fx = rig.commit(8, running(OTHER));
-    assert!(fx.contains(&VmEffect::Load) && !fx.contains(&VmEffect::Discard), "{fx:?}");
+    assert!(fx.contains(&VmEffect::LoadDeviceState) && !fx.contains(&VmEffect::DiscardMachine), "{fx:?}");
 }
 
 #[test]
@@ -222,9 +226,9 @@ fn qemu_exit_waits_for_pairing_result() {
 #[test]
 fn back_to_back_pairs_get_separate_sessions() {
     let mut rig = copying();
-    rig.record.pair = Some(LockstepPair { op: NEXT_OP, secondary: OTHER, protects: false, since: 1 });
+    rig.record.pair = Some(LockstepPair { op: NEXT_OP, secondary: OTHER, is_protecting: false, since: 1 });
     let fx = rig.publish();
-    let next = VmEffect::Pair { op: NEXT_OP, to: OTHER, generation: Generation(5) };
+    let next = VmEffect::CopyToSecondary { op: NEXT_OP, to: OTHER, generation: Generation(5) };
     assert_eq!(fx, [VmEffect::Unpair { generation: Generation(5) }, next]);
 }
 
@@ -242,7 +246,7 @@ fn takeover_resumes_despite_a_new_migration() {
     rig.record.pair = None;
     rig.record.home = ME.node;
     let fx = rig.commit(7, migrating_out(NEXT_OP));
-    assert!(!fx.contains(&VmEffect::Discard), "it is the only copy: {fx:?}");
+    assert!(!fx.contains(&VmEffect::DiscardMachine), "it is the only copy: {fx:?}");
     assert!(resumes(&rig.confirm(&fx, 2)));
 }
 
@@ -258,7 +262,7 @@ fn migration_waits_for_held_output() {
     rig.record.generation = Generation(7);
     assert!(rig.commit(7, migrating_out(NEXT_OP)).is_empty());
     assert_eq!(fx, [VmEffect::Unpair { generation: Generation(7) }], "no migration session while output is held");
-    assert_eq!(rig.core.gate(), Some(Generation(7)));
+    assert_eq!(rig.core.gate_open_for(), Some(Generation(7)));
     let fx = rig.send(VmEvent::Unpaired);
     assert!(matches!(&fx[..], [VmEffect::Connect { op: NEXT_OP, generation: Generation(7), .. }]), "{fx:?}");
 }
@@ -270,8 +274,8 @@ fn primary_survives_missing_a_short_lived_pair() {
     // It was protected at 6, and is not at 7: the secondary's disk has left the set.
     rig.record.pair = None;
     let fx = rig.commit(7, running(ME));
-    assert!(!fx.contains(&VmEffect::Discard), "nobody else had it: {fx:?}");
-    assert_eq!(rig.core.gate(), Some(Generation(7)));
+    assert!(!fx.contains(&VmEffect::DiscardMachine), "nobody else had it: {fx:?}");
+    assert_eq!(rig.core.gate_open_for(), Some(Generation(7)));
 }
 
 /// It would hang there, too.
@@ -282,7 +286,7 @@ fn a_guest_that_hangs_is_not_handed_to_its_secondary() {
     rig.wait(LIMITS.watchdog_grace_ms);
     let fx = rig.send(VmEvent::GuestHung);
     assert!(
-        matches!(&fx[..], [VmEffect::Propose { command, .. }] if matches!(**command, Command::Vm(VmCommand::Hung { .. }))),
+        matches!(&fx[..], [VmEffect::Propose { command, .. }] if matches!(**command, Command::Vm(VmCommand::ReportHang { .. }))),
         "{fx:?}"
     );
     let fx = rig.reply(&fx, owned(6));

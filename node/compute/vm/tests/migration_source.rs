@@ -3,7 +3,7 @@
 use crate::rig::*;
 
 fn arriving_there() -> VmOwnershipPhase {
-    VmOwnershipPhase::Arriving { op: OP, from: ME, to: OTHER }
+    VmOwnershipPhase::SwitchedOver { op: OP, from: ME, to: OTHER }
 }
 
 /// The migration is committed and the source is connecting to its target.
@@ -26,24 +26,24 @@ fn copying() -> VmCoreTestRig {
 /// The remaining pages fit the budget, so the core measures how long a commit takes now.
 fn probing() -> (VmCoreTestRig, Effects) {
     let mut rig = copying();
-    assert_eq!(rig.send(VmEvent::RoundDelivered(round(10_000, 100))), [VmEffect::Scan]);
-    let fx = rig.send(VmEvent::Scanned { pending_pages: 10 });
-    assert!(matches!(fx[..], [VmEffect::Confirm { .. }]), "{fx:?}");
+    assert_eq!(rig.send(VmEvent::RoundDelivered(round(10_000, 100))), [VmEffect::ScanDirtyPages]);
+    let fx = rig.send(VmEvent::DirtyPagesScanned { pending_pages: 10 });
+    assert!(matches!(fx[..], [VmEffect::ConfirmView { .. }]), "{fx:?}");
     (rig, fx)
 }
 
 fn pausing() -> VmCoreTestRig {
     let (mut rig, fx) = probing();
     assert_eq!(rig.confirm(&fx, 3), [VmEffect::Pause]);
-    assert_eq!(rig.core.gate(), Some(Generation(5)), "frames sent before the pause may leave");
+    assert_eq!(rig.core.gate_open_for(), Some(Generation(5)), "frames sent before the pause may leave");
     rig
 }
 
 fn handing_over() -> VmCoreTestRig {
     let mut rig = pausing();
     let fx = rig.send(VmEvent::Paused);
-    assert!(matches!(fx[..], [VmEffect::HandOver { .. }]), "{fx:?}");
-    assert_eq!(rig.core.gate(), None);
+    assert!(matches!(fx[..], [VmEffect::SendFinalState { .. }]), "{fx:?}");
+    assert_eq!(rig.core.gate_open_for(), None);
     rig
 }
 
@@ -62,7 +62,7 @@ fn source_keeps_its_copy_until_the_target_runs() {
     assert!(rig.wait(3_600_000).is_empty(), "however long it takes");
 
     let fx = rig.commit(6, running(OTHER));
-    assert!(matches!(fx[..], [VmEffect::Disconnect { .. }, VmEffect::Discard]), "{fx:?}");
+    assert!(matches!(fx[..], [VmEffect::Disconnect { .. }, VmEffect::DiscardMachine]), "{fx:?}");
     rig.send(VmEvent::Discarded);
     assert!(rig.core.is_idle());
 }
@@ -77,7 +77,7 @@ fn nothing_resumes_because_a_timer_fired() {
         let fx = rig.wait(60_000);
         assert!(!resumes(&fx), "the outcome of the abort is unknown: {fx:?}");
     }
-    assert_eq!(rig.core.gate(), None);
+    assert_eq!(rig.core.gate_open_for(), None);
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn committed_abort_resumes_the_guest() {
     let mut rig = handed_over();
     let fx = rig.wait(LIMITS.switchover_ms);
     assert_eq!(rig.reply(&fx, owned(5)), [VmEffect::Resume { generation: Generation(5) }]);
-    assert_eq!(rig.send(VmEvent::Resumed), [VmEffect::Announce]);
+    assert_eq!(rig.send(VmEvent::Resumed), [VmEffect::AnnounceNics]);
     assert_eq!(rig.core.activity(), VmRoleActivityKind::Running);
 }
 
@@ -95,7 +95,7 @@ fn an_abort_that_came_too_late_leaves_the_guest_paused() {
     let fx = rig.wait(LIMITS.switchover_ms);
     assert!(rig.reply(&fx, too_late()).is_empty());
     assert!(!resumes(&rig.commit(6, arriving_there())));
-    assert_eq!((rig.core.activity(), rig.core.gate()), (VmRoleActivityKind::HandedOver, None));
+    assert_eq!((rig.core.activity(), rig.core.gate_open_for()), (VmRoleActivityKind::HandedOver, None));
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn handed_back_guest_resumes_after_a_read() {
     let fx = rig.commit(7, running(ME));
     assert!(!resumes(&fx), "{fx:?}");
     assert_eq!(rig.confirm(&fx, 2), [VmEffect::Resume { generation: Generation(7) }]);
-    assert_eq!(rig.core.gate(), Some(Generation(7)));
+    assert_eq!(rig.core.gate_open_for(), Some(Generation(7)));
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn before_the_pause_an_abort_costs_the_guest_nothing() {
     let fx = rig.send(VmEvent::SessionLost("timed out".into()));
     assert!(matches!(fx.first(), Some(VmEffect::Disconnect { .. })), "{fx:?}");
     assert_aborts(&fx, "connection to the target was lost");
-    assert_eq!(rig.core.gate(), Some(Generation(5)));
+    assert_eq!(rig.core.gate_open_for(), Some(Generation(5)));
 
     assert!(rig.reply(&fx, owned(5)).is_empty(), "it never stopped");
     assert_eq!(rig.core.activity(), VmRoleActivityKind::Running);
@@ -149,7 +149,7 @@ fn target_refusal_or_timeout_aborts() {
 #[test]
 fn cancel_or_stop_aborts_the_migration() {
     let mut rig = copying();
-    rig.record.cancel = true;
+    rig.record.cancel_requested = true;
     assert!(aborts_because(&rig.publish(), "cancelled"));
 
     let mut rig = copying();
@@ -164,10 +164,10 @@ fn migration_that_does_not_converge_aborts() {
     let mut rig = copying();
     for _ in 0..100 {
         let fx = rig.send(VmEvent::RoundDelivered(round(10_000, 1_000)));
-        if !fx.contains(&VmEffect::Scan) {
+        if !fx.contains(&VmEffect::ScanDirtyPages) {
             break;
         }
-        let fx = rig.send(VmEvent::Scanned { pending_pages: 10_000 });
+        let fx = rig.send(VmEvent::DirtyPagesScanned { pending_pages: 10_000 });
         if proposed(&fx).is_some() {
             assert_aborts(&fx, "faster than the link");
             return;
@@ -187,7 +187,7 @@ fn slow_quorum_is_retried_for_limited_rounds() {
         }
         assert_eq!(fx, [VmEffect::SendRound { round: next }]);
         rig.send(VmEvent::RoundDelivered(round(10, 1)));
-        fx = rig.send(VmEvent::Scanned { pending_pages: 0 });
+        fx = rig.send(VmEvent::DirtyPagesScanned { pending_pages: 0 });
     }
     panic!("the migration never ends");
 }
@@ -210,7 +210,7 @@ fn machine_exit_before_handover_releases_the_vm() {
                 "{}: {fx:?}",
                 rig.core.activity()
             );
-            assert_eq!(rig.core.gate(), None);
+            assert_eq!(rig.core.gate_open_for(), None);
         }
     }
 }
@@ -249,7 +249,7 @@ fn source_without_machine_aborts_only_on_target_timeout() {
         |rig| rig.send(VmEvent::SessionLost("timed out".into())),
         |rig| rig.send(VmEvent::PeerRefused("no such move".into())),
         |rig| {
-            rig.record.cancel = true;
+            rig.record.cancel_requested = true;
             rig.publish()
         },
         |rig| {
@@ -267,7 +267,7 @@ fn source_without_machine_aborts_only_on_target_timeout() {
         let read = rig.wait(LIMITS.switchover_ms);
         assert_eq!(proposed(&read), None, "it first checks that the target had a leader to report to: {read:?}");
         let fx = rig.confirm(&read, 2);
-        assert!(matches!(proposed(&fx), Some(VmCommand::AbortMove { .. })), "{fx:?}");
+        assert!(matches!(proposed(&fx), Some(VmCommand::AbortMigration { .. })), "{fx:?}");
 
         // Nor while the handover's result is pending.
         let mut rig = handing_over();
@@ -314,7 +314,7 @@ fn dead_guest_is_released_despite_a_new_migration() {
 
     let fx = rig.commit(7, migrating_out(NEXT_OP));
     assert_releases(&fx, &VmStopCause::QemuEnded("signal 9".into()));
-    assert!(!fx.contains(&VmEffect::Discard), "not before the log agrees");
+    assert!(!fx.contains(&VmEffect::DiscardMachine), "not before the log agrees");
 }
 
 #[test]
@@ -335,12 +335,12 @@ fn back_to_back_migrations_keep_the_guest() {
     let connect = VmEffect::Connect { op: NEXT_OP, to: OTHER, generation: Generation(5), bandwidth: None };
     let mut rig = copying();
     let fx = rig.commit(5, migrating_out(NEXT_OP));
-    assert!(!fx.contains(&VmEffect::Discard), "the guest is ours: {fx:?}");
+    assert!(!fx.contains(&VmEffect::DiscardMachine), "the guest is ours: {fx:?}");
     assert_contains(&fx, &connect);
 
     let mut rig = handed_over();
     let fx = rig.commit(5, migrating_out(NEXT_OP));
-    assert!(!fx.contains(&VmEffect::Discard), "the guest is ours: {fx:?}");
+    assert!(!fx.contains(&VmEffect::DiscardMachine), "the guest is ours: {fx:?}");
     assert_eq!(rig.confirm(&fx, 2), [VmEffect::Resume { generation: Generation(5) }]);
     assert_contains(&rig.send(VmEvent::Resumed), &connect);
 }
@@ -358,7 +358,7 @@ fn take_back_resumes_like_hand_back() {
 /// The first round is in progress, and throttling is allowed.
 fn copying_with_throttle() -> VmCoreTestRig {
     let mut rig = VmCoreTestRig::with_running_guest();
-    rig.record.migration_options = Some(MigrationOptions { throttle: true, ..OPTIONS });
+    rig.record.migration_options = Some(MigrationOptions { may_throttle: true, ..OPTIONS });
     rig.commit(5, migrating_out(OP));
     let fx = rig.send(VmEvent::PeerReady);
     rig.confirm(&fx, 2);
@@ -369,7 +369,7 @@ fn copying_with_throttle() -> VmCoreTestRig {
 fn stall(rig: &mut VmCoreTestRig) -> Effects {
     loop {
         rig.send(VmEvent::RoundDelivered(round(50_000, 1_000)));
-        let fx = rig.send(VmEvent::Scanned { pending_pages: 50_000 });
+        let fx = rig.send(VmEvent::DirtyPagesScanned { pending_pages: 50_000 });
         if !matches!(fx[..], [VmEffect::SendRound { .. }]) {
             return fx;
         }
@@ -407,7 +407,7 @@ fn throttle_is_lifted_before_the_pause() {
     let mut rig = copying_with_throttle();
     stall(&mut rig);
     rig.send(VmEvent::RoundDelivered(round(50_000, 1_000)));
-    let fx = rig.send(VmEvent::Scanned { pending_pages: 10 });
+    let fx = rig.send(VmEvent::DirtyPagesScanned { pending_pages: 10 });
     assert_eq!(rig.confirm(&fx, 3), [VmEffect::Throttle { percent: 0 }, VmEffect::Pause]);
 }
 
@@ -415,7 +415,7 @@ fn throttle_is_lifted_before_the_pause() {
 fn throttle_is_lifted_however_the_migration_ends() {
     let ends: [fn(&mut VmCoreTestRig) -> Effects; 3] = [
         |rig| {
-            rig.record.cancel = true;
+            rig.record.cancel_requested = true;
             let fx = rig.publish();
             rig.reply(&fx, owned(5))
         },
@@ -434,12 +434,12 @@ fn throttle_is_lifted_however_the_migration_ends() {
 fn abort_reason_includes_throttle_failure() {
     let mut rig = copying_with_throttle();
     stall(&mut rig);
-    rig.send(VmEvent::NotThrottled("no cpu controller".into()));
+    rig.send(VmEvent::ThrottleFailed("no cpu controller".into()));
     assert_aborts(&stall(&mut rig), "no cpu controller");
 }
 
 fn reports_hang(fx: &Effects) -> bool {
-    fx.iter().any(|effect| matches!(effect, VmEffect::Propose { command, .. } if matches!(**command, Command::Vm(VmCommand::Hung { .. }))))
+    fx.iter().any(|effect| matches!(effect, VmEffect::Propose { command, .. } if matches!(**command, Command::Vm(VmCommand::ReportHang { .. }))))
 }
 
 /// Its watchdog has expired and would not expire again at the target.

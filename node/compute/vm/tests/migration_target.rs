@@ -6,7 +6,7 @@ fn receiving() -> VmCoreTestRig {
     let mut rig = VmCoreTestRig::new();
     rig.record.home = OTHER.node;
     let fx = rig.commit(5, migrating_in(OP));
-    let admit = VmEffect::Admit { op: OP, from: OTHER, generation: Generation(5) };
+    let admit = VmEffect::AdmitSource { op: OP, from: OTHER, generation: Generation(5) };
     assert_eq!(fx, [admit, VmEffect::Launch { standby: true, generation: Generation(5) }]);
     rig
 }
@@ -17,14 +17,14 @@ fn loading() -> (VmCoreTestRig, Effects) {
     rig.send(VmEvent::MachineReady);
     let fx = rig.send(received(rig.now));
     let switchover = VmCommand::Switchover { vm: VM, op: OP, expect: Generation(5), incarnation: ME.incarnation };
-    assert_eq!((fx.first(), proposed(&fx)), (Some(&VmEffect::Load), Some(&switchover)));
+    assert_eq!((fx.first(), proposed(&fx)), (Some(&VmEffect::LoadDeviceState), Some(&switchover)));
     (rig, fx)
 }
 
 /// The switchover is committed and the state loaded; the target is recording that the guest may run.
 fn committing() -> VmCoreTestRig {
     let (mut rig, fx) = loading();
-    rig.send(VmEvent::Loaded);
+    rig.send(VmEvent::DeviceStateLoaded);
     assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::CommitToRun { op: OP }]);
     rig
 }
@@ -39,35 +39,38 @@ fn arrived() -> (VmCoreTestRig, Effects) {
 
 #[track_caller]
 fn assert_hands_back(fx: &Effects) {
-    assert!(matches!(proposed(fx), Some(VmCommand::GiveBack { op: OP, expect: Generation(6), .. })), "{fx:?}");
+    assert!(matches!(proposed(fx), Some(VmCommand::HandBack { op: OP, expect: Generation(6), .. })), "{fx:?}");
 }
 
 #[test]
 fn target_records_resumes_announces_and_reports_in_order() {
     let (mut rig, fx) = loading();
-    assert!(rig.send(VmEvent::Loaded).is_empty(), "the log has not decided");
-    assert_eq!(rig.core.gate(), None);
+    assert!(rig.send(VmEvent::DeviceStateLoaded).is_empty(), "the log has not decided");
+    assert_eq!(rig.core.gate_open_for(), None);
 
     assert_eq!(rig.reply(&fx, owned(6)), [VmEffect::CommitToRun { op: OP }]);
-    assert_eq!(rig.core.gate(), None, "it is not recorded yet");
+    assert_eq!(rig.core.gate_open_for(), None, "it is not recorded yet");
 
     let fx = rig.send(VmEvent::CommittedToRun);
     let resume = VmEffect::Resume { generation: Generation(6) };
     assert!(matches!(&fx[..], [r, VmEffect::Disconnect { .. }] if *r == resume), "{fx:?}");
 
     let fx = rig.send(VmEvent::Resumed);
-    assert_eq!(fx.first(), Some(&VmEffect::Announce));
-    assert!(matches!(proposed(&fx), Some(VmCommand::Arrived { op: OP, expect: Generation(6), .. })), "{fx:?}");
+    assert_eq!(fx.first(), Some(&VmEffect::AnnounceNics));
+    assert!(
+        matches!(proposed(&fx), Some(VmCommand::CompleteMigration { op: OP, expect: Generation(6), .. })),
+        "{fx:?}"
+    );
 
     assert!(rig.reply(&fx, owned(6)).is_empty());
-    assert_eq!((rig.core.activity(), rig.core.gate()), (VmRoleActivityKind::Running, Some(Generation(6))));
+    assert_eq!((rig.core.activity(), rig.core.gate_open_for()), (VmRoleActivityKind::Running, Some(Generation(6))));
 }
 
 #[test]
 fn early_switchover_waits_for_device_state() {
     let (mut rig, fx) = loading();
     assert!(rig.reply(&fx, owned(6)).is_empty());
-    assert_eq!(rig.send(VmEvent::Loaded), [VmEffect::CommitToRun { op: OP }]);
+    assert_eq!(rig.send(VmEvent::DeviceStateLoaded), [VmEffect::CommitToRun { op: OP }]);
     assert!(resumes(&rig.send(VmEvent::CommittedToRun)));
 }
 
@@ -75,7 +78,7 @@ fn early_switchover_waits_for_device_state() {
 fn target_hands_back_if_marker_update_fails() {
     let mut rig = committing();
     let fx = rig.send(VmEvent::CommitToRunFailed("the disk is full".into()));
-    assert!(!resumes(&fx) && fx.contains(&VmEffect::Discard), "{fx:?}");
+    assert!(!resumes(&fx) && fx.contains(&VmEffect::DiscardMachine), "{fx:?}");
     assert_hands_back(&rig.send(VmEvent::Discarded));
 }
 
@@ -91,10 +94,10 @@ fn leader_loss_forces_a_read_before_resume() {
 #[test]
 fn target_cleans_up_after_refused_switchover() {
     let (mut rig, fx) = loading();
-    rig.send(VmEvent::Loaded);
+    rig.send(VmEvent::DeviceStateLoaded);
     assert!(rig.reply(&fx, too_late()).is_empty());
     let fx = rig.commit(5, running(OTHER));
-    assert!(matches!(fx[..], [VmEffect::Disconnect { .. }, VmEffect::Discard]), "{fx:?}");
+    assert!(matches!(fx[..], [VmEffect::Disconnect { .. }, VmEffect::DiscardMachine]), "{fx:?}");
     rig.send(VmEvent::Discarded);
     assert!(rig.core.is_idle());
 }
@@ -106,7 +109,7 @@ fn standby_failure_before_switchover_aborts_after_cleanup() {
     for failure in failures {
         let mut rig = receiving();
         let fx = rig.send(failure.clone());
-        assert!(matches!(fx[..], [VmEffect::Disconnect { .. }, VmEffect::Discard]), "{failure:?}: {fx:?}");
+        assert!(matches!(fx[..], [VmEffect::Disconnect { .. }, VmEffect::DiscardMachine]), "{failure:?}: {fx:?}");
         let fx = rig.send(VmEvent::Discarded);
         assert!(aborts_because(&fx, "target"), "{failure:?}: {fx:?}");
         // Once the abort is committed, the proposal is withdrawn.
@@ -119,7 +122,7 @@ fn standby_failure_before_switchover_aborts_after_cleanup() {
 fn standby_failure_after_switchover_hands_back() {
     let (mut rig, fx) = loading();
     rig.reply(&fx, owned(6));
-    assert_contains(&rig.send(VmEvent::LoadFailed("a section is missing".into())), &VmEffect::Discard);
+    assert_contains(&rig.send(VmEvent::LoadFailed("a section is missing".into())), &VmEffect::DiscardMachine);
     assert_hands_back(&rig.send(VmEvent::Discarded));
 }
 
@@ -135,7 +138,7 @@ fn standby_failure_during_switchover_hands_back() {
 fn source_loss_aborts_only_an_incomplete_transfer() {
     let mut rig = receiving();
     rig.send(VmEvent::MachineReady);
-    assert!(rig.send(VmEvent::SessionLost("timed out".into())).contains(&VmEffect::Discard));
+    assert!(rig.send(VmEvent::SessionLost("timed out".into())).contains(&VmEffect::DiscardMachine));
 
     let (mut rig, _) = loading();
     assert!(rig.send(VmEvent::SessionLost("timed out".into())).is_empty(), "everything is here");
@@ -146,7 +149,7 @@ fn source_loss_aborts_only_an_incomplete_transfer() {
 fn standby_timeout_aborts_the_migration() {
     let mut rig = receiving();
     assert_eq!(rig.core.deadline(), Some(rig.now + LIMITS.connect_ms));
-    assert!(rig.wait(LIMITS.connect_ms).contains(&VmEffect::Discard));
+    assert!(rig.wait(LIMITS.connect_ms).contains(&VmEffect::DiscardMachine));
     assert_aborts(&rig.send(VmEvent::Discarded), "in time");
 }
 
@@ -154,7 +157,7 @@ fn standby_timeout_aborts_the_migration() {
 fn source_connect_timeout_aborts_the_migration() {
     let mut rig = receiving();
     rig.send(VmEvent::MachineReady);
-    assert!(rig.wait(LIMITS.connect_ms).contains(&VmEffect::Discard));
+    assert!(rig.wait(LIMITS.connect_ms).contains(&VmEffect::DiscardMachine));
     assert_aborts(&rig.send(VmEvent::Discarded), "the source did not connect");
 
     let mut rig = receiving();
@@ -167,8 +170,8 @@ fn source_connect_timeout_aborts_the_migration() {
 #[test]
 fn target_handles_cancel_without_the_source() {
     let mut rig = receiving();
-    rig.record.cancel = true;
-    assert!(rig.commit(5, migrating_in(OP)).contains(&VmEffect::Discard));
+    rig.record.cancel_requested = true;
+    assert!(rig.commit(5, migrating_in(OP)).contains(&VmEffect::DiscardMachine));
     assert_aborts(&rig.send(VmEvent::Discarded), "cancelled");
 }
 
@@ -177,7 +180,7 @@ fn guest_that_never_resumed_is_handed_back() {
     let mut rig = committing();
     rig.send(VmEvent::CommittedToRun);
     let fx = rig.send(VmEvent::NotResumed("no bridge".into()));
-    assert!(matches!(fx[..], [VmEffect::CloseGate, VmEffect::Discard]), "{fx:?}");
+    assert!(matches!(fx[..], [VmEffect::CloseGate, VmEffect::DiscardMachine]), "{fx:?}");
     assert_hands_back(&rig.send(VmEvent::Discarded));
 }
 
@@ -186,7 +189,7 @@ fn guest_that_never_resumed_is_handed_back() {
 fn exiting_target_aborts_or_hands_back_first() {
     let (mut rig, _) = loading();
     assert!(rig.core.blocks_exit());
-    assert_contains(&rig.send(VmEvent::DaemonExiting), &VmEffect::Discard);
+    assert_contains(&rig.send(VmEvent::DaemonExiting), &VmEffect::DiscardMachine);
     assert_aborts(&rig.send(VmEvent::Discarded), "the daemon of the target node is shutting down");
     assert!(rig.core.blocks_exit(), "the log has not answered");
     rig.commit(5, running(OTHER));
@@ -204,8 +207,8 @@ fn exiting_daemon_refuses_incoming_migrations() {
     rig.send(VmEvent::Discarded);
     rig.commit(5, running(OTHER));
     let fx = rig.commit(5, migrating_in(NEXT_OP));
-    let aborts = matches!(proposed(&fx), Some(VmCommand::AbortMove { op: NEXT_OP, .. }));
-    assert!(aborts && !fx.iter().any(|effect| matches!(effect, VmEffect::Admit { .. })), "{fx:?}");
+    let aborts = matches!(proposed(&fx), Some(VmCommand::AbortMigration { op: NEXT_OP, .. }));
+    assert!(aborts && !fx.iter().any(|effect| matches!(effect, VmEffect::AdmitSource { .. })), "{fx:?}");
 }
 
 /// The same when the machine's exit is reported first.
@@ -216,7 +219,7 @@ fn machine_exit_before_resume_hands_back() {
     let fx = rig.send(VmEvent::MachineExited("out of memory".into()));
     assert_eq!(proposed(&fx), None, "whether it ran is not known yet: {fx:?}");
     let fx = rig.send(VmEvent::NeverRan("it has ended".into()));
-    assert!(matches!(fx[..], [VmEffect::CloseGate, VmEffect::Discard]), "{fx:?}");
+    assert!(matches!(fx[..], [VmEffect::CloseGate, VmEffect::DiscardMachine]), "{fx:?}");
     assert_hands_back(&rig.send(VmEvent::Discarded));
 
     let mut rig = committing();
@@ -230,7 +233,7 @@ fn machine_exit_before_resume_hands_back() {
 fn expired_confirmation_does_not_resume_the_guest() {
     // The switchover was retried, or this process stalled: ownership may have changed.
     let (mut rig, fx) = loading();
-    rig.send(VmEvent::Loaded);
+    rig.send(VmEvent::DeviceStateLoaded);
     rig.wait(LIMITS.confirmation_ttl_ms + 1);
     let fx = rig.reply(&fx, owned(6));
     assert!(!fx.contains(&VmEffect::CommitToRun { op: OP }), "{fx:?}");
@@ -245,10 +248,13 @@ fn target_executes_stop_requested_during_arrival() {
     let (mut rig, _) = arrived();
     rig.record.desired = DesiredVmState::Stopped { force: true };
     rig.record.home = OTHER.node;
-    let fx = rig.commit(6, VmOwnershipPhase::Arriving { op: OP, from: OTHER, to: ME });
+    let fx = rig.commit(6, VmOwnershipPhase::SwitchedOver { op: OP, from: OTHER, to: ME });
     assert_releases(&fx, &VmStopCause::Operator);
     let fx = rig.reply(&fx, owned(7));
-    assert!(matches!(fx[..], [VmEffect::Withdraw { .. }, VmEffect::Discard]), "the arrival is withdrawn: {fx:?}");
+    assert!(
+        matches!(fx[..], [VmEffect::Withdraw { .. }, VmEffect::DiscardMachine]),
+        "the arrival is withdrawn: {fx:?}"
+    );
 }
 
 #[test]
@@ -266,34 +272,34 @@ fn late_arrival_result_does_not_undo_next_migration() {
     let fx = rig.send(VmEvent::PeerReady);
     rig.confirm(&fx, 2);
     rig.send(VmEvent::RoundDelivered(round(10_000, 100)));
-    let fx = rig.send(VmEvent::Scanned { pending_pages: 0 });
+    let fx = rig.send(VmEvent::DirtyPagesScanned { pending_pages: 0 });
     rig.confirm(&fx, 2);
     rig.send(VmEvent::Paused);
     rig.send(VmEvent::HandedOver);
 
     let fx = rig.reply(&arrival, owned(6));
     assert!(!resumes(&fx), "its target may have won: {fx:?}");
-    assert_eq!((rig.core.activity(), rig.core.gate()), (VmRoleActivityKind::HandedOver, None));
+    assert_eq!((rig.core.activity(), rig.core.gate_open_for()), (VmRoleActivityKind::HandedOver, None));
 }
 
 #[test]
 fn target_restart_before_switchover_aborts() {
     let mut rig = VmCoreTestRig::after_restart(Some(OP));
-    assert_aborts(&rig.commit(5, VmOwnershipPhase::Moving { op: OP, from: OTHER, to: ME_BEFORE }), "restarted");
+    assert_aborts(&rig.commit(5, VmOwnershipPhase::Migrating { op: OP, from: OTHER, to: ME_BEFORE }), "restarted");
 }
 
 #[test]
 fn target_restart_before_resume_hands_back() {
     let mut rig = VmCoreTestRig::after_restart(Some(OP));
-    let fx = rig.commit(6, VmOwnershipPhase::Arriving { op: OP, from: OTHER, to: ME_BEFORE });
-    assert!(matches!(proposed(&fx), Some(VmCommand::GiveBack { op: OP, .. })), "{fx:?}");
+    let fx = rig.commit(6, VmOwnershipPhase::SwitchedOver { op: OP, from: OTHER, to: ME_BEFORE });
+    assert!(matches!(proposed(&fx), Some(VmCommand::HandBack { op: OP, .. })), "{fx:?}");
 }
 
 #[test]
 fn target_restart_after_possible_resume_does_not_hand_back() {
     for unused_standby in [None, Some(NEXT_OP)] {
         let mut rig = VmCoreTestRig::after_restart(unused_standby);
-        let fx = rig.commit(6, VmOwnershipPhase::Arriving { op: OP, from: OTHER, to: ME_BEFORE });
+        let fx = rig.commit(6, VmOwnershipPhase::SwitchedOver { op: OP, from: OTHER, to: ME_BEFORE });
         assert_releases(&fx, &VmStopCause::DaemonEnded);
     }
 }

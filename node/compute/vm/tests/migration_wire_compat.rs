@@ -31,7 +31,7 @@ fn stream_header_format_is_stable() {
         index: 300,
         pages: 131_072,
         streams: 4,
-        traces: None,
+        traced_pairs: None,
     };
     let owner = json!({ "node": 2, "incarnation": 5 });
     let op = [9; 16];
@@ -46,7 +46,8 @@ fn stream_header_format_is_stable() {
 
 #[test]
 fn source_message_format_is_stable() {
-    let parts = MigrationPauseBreakdown { stop_us: 1, pages_us: 2, save_us: 3, commit_us: 4, load_us: 5, resume_us: 6 };
+    let pause_breakdown =
+        MigrationPauseBreakdown { stop_us: 1, pages_us: 2, save_us: 3, commit_us: 4, load_us: 5, resume_us: 6 };
     let report = MigrationReport {
         rounds: 2,
         wire_bytes: 1 << 20,
@@ -54,9 +55,9 @@ fn source_message_format_is_stable() {
         zero_pages: 20,
         pause_ms: 31,
         total_ms: 1_000,
-        parts,
+        pause_breakdown,
         throttle_percent: 20,
-        silence_ms: None,
+        network_downtime_ms: None,
     };
     let report_json = json!({
         "rounds": 2, "wire_bytes": 1 << 20, "pages": 300, "zero_pages": 20, "pause_ms": 31, "total_ms": 1000,
@@ -77,5 +78,5 @@ fn source_message_format_is_stable() {
 fn target_message_format_is_stable() {
     assert_decodes_as(&json!("Ready"), &MessageToSource::Ready);
     assert_decodes_as(&json!({ "Refused": { "reason": "no" } }), &MessageToSource::Refused { reason: "no".into() });
-    assert_decodes_as(&json!({ "Landed": { "frames": 5 } }), &MessageToSource::Landed { frames: 5 });
+    assert_decodes_as(&json!({ "Landed": { "frames": 5 } }), &MessageToSource::FramesApplied { frames: 5 });
 }

@@ -25,9 +25,9 @@ impl SingleNodeClusterLog {
         let proposal = Proposal {
             user: None,
             scope: None,
-            trigger: None,
+            automatic_reason: None,
             id: OpId(u128::from(self.index).to_be_bytes()),
-            by: N1,
+            proposer: N1,
             at: 0,
             command,
         };
@@ -44,15 +44,19 @@ impl SingleNodeClusterLog {
     fn bootstrap() -> Self {
         let mut log = Self::default();
         let address = ([10, 0, 0, 1], 7700).into();
-        log.accept(Command::Found { cluster: ClusterId([7; 16]), name: "n1".into(), address, key: [1; 32] });
+        log.accept(Command::Bootstrap { cluster: ClusterId([7; 16]), name: "n1".into(), address, key: [1; 32] });
         log.start(Incarnation(0));
         log
     }
 
     /// The node's daemon starts.
-    fn start(&mut self, after: Incarnation) {
-        let facts = HostCapabilities::default().with_level(LEVEL);
-        self.accept(Command::StartIncarnation { after, address: ([10, 0, 0, 1], 7700).into(), facts });
+    fn start(&mut self, previous_incarnation: Incarnation) {
+        let capabilities = HostCapabilities::default().with_level(LEVEL);
+        self.accept(Command::StartIncarnation {
+            previous_incarnation,
+            address: ([10, 0, 0, 1], 7700).into(),
+            capabilities,
+        });
     }
 
     fn create(&mut self, name: &str, priority: VmPlacementPriority) -> VmId {
@@ -68,7 +72,7 @@ impl SingleNodeClusterLog {
             ..VmSpec::default()
         };
         let created = self.accept(Command::CreateVm { spec, home: N1, desired: DesiredVmState::Running });
-        let ApplyOutcome::Created(vm) = created else { panic!("{created:?}") };
+        let ApplyOutcome::VmCreated(vm) = created else { panic!("{created:?}") };
         vm
     }
 

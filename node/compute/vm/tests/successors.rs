@@ -8,11 +8,11 @@ const MIGRATION: OpId = OpId([8; 16]);
 const NEXT: OpId = OpId([7; 16]);
 
 fn swap(from: Owner, to: Owner) -> Option<PairReplacementNode> {
-    Some(PairReplacementNode { op: MIGRATION, of: PairRole::Owner, from, to })
+    Some(PairReplacementNode { op: MIGRATION, role: PairRole::Owner, from, to })
 }
 
 fn next_pair(secondary: Owner) -> Option<LockstepPair> {
-    Some(LockstepPair { op: NEXT, secondary, protects: true, since: 0 })
+    Some(LockstepPair { op: NEXT, secondary, is_protecting: true, since: 0 })
 }
 
 /// The guest is paused for a role swap with its secondary. Returns the proposal of the new pair.
@@ -21,11 +21,11 @@ fn paused_for_swap() -> (VmCoreTestRig, Effects) {
     rig.record.successor = swap(ME, OTHER);
     rig.wait(2 * LIMITS.confirmation_ttl_ms);
     let pending = rig.publish();
-    assert!(matches!(pending[..], [VmEffect::Confirm { .. }]), "{pending:?}");
+    assert!(matches!(pending[..], [VmEffect::ConfirmView { .. }]), "{pending:?}");
     let pause = VmEffect::PauseAtEpoch { op: MIGRATION, owner: OTHER.node, secondary: ME.node };
     assert_eq!(rig.confirm(&pending, 3), [pause], "nothing is copied");
     let fx = rig.send(VmEvent::PausedAtEpoch { op: MIGRATION });
-    assert!(matches!(proposed(&fx), Some(VmCommand::Regroup { op: MIGRATION, .. })), "{fx:?}");
+    assert!(matches!(proposed(&fx), Some(VmCommand::PromoteSuccessor { op: MIGRATION, .. })), "{fx:?}");
     (rig, fx)
 }
 
@@ -48,7 +48,7 @@ fn guest_paused_for_new_pair_resumes_only_after_commit() {
 
     rig.record.successor = None;
     assert!(rig.publish().contains(&VmEffect::CancelSuccession));
-    assert_eq!((rig.core.activity(), rig.core.gate()), (VmRoleActivityKind::Running, Some(Generation(6))));
+    assert_eq!((rig.core.activity(), rig.core.gate_open_for()), (VmRoleActivityKind::Running, Some(Generation(6))));
 }
 
 /// A third node has a complete copy, and a read is checking for a quorum.
@@ -56,14 +56,14 @@ fn copied() -> (VmCoreTestRig, Effects) {
     let mut rig = protected();
     rig.wait(2 * LIMITS.confirmation_ttl_ms);
     rig.record.successor = swap(ME, Owner { node: NodeId(9), ..OTHER });
-    assert!(matches!(rig.publish()[..], [VmEffect::Prepare { .. }]));
-    let pending = rig.send(VmEvent::Prepared { op: MIGRATION });
-    assert!(matches!(pending[..], [VmEffect::Confirm { .. }]), "{pending:?}");
+    assert!(matches!(rig.publish()[..], [VmEffect::CopyToSuccessor { .. }]));
+    let pending = rig.send(VmEvent::SuccessorCopied { op: MIGRATION });
+    assert!(matches!(pending[..], [VmEffect::ConfirmView { .. }]), "{pending:?}");
     (rig, pending)
 }
 
 fn cancels_succession(fx: &Effects) -> bool {
-    matches!(proposed(fx), Some(VmCommand::CallOff { op: MIGRATION, .. }))
+    matches!(proposed(fx), Some(VmCommand::AbortSuccession { op: MIGRATION, .. }))
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn pair_change_does_not_pause_without_quorum() {
 fn exiting_daemon_proposes_no_new_pair() {
     let (mut rig, pending) = copied();
     rig.confirm(&pending, 3);
-    assert!(cancels_succession(&rig.send(VmEvent::Keep)));
+    assert!(cancels_succession(&rig.send(VmEvent::KeepRequested)));
     assert!(proposed(&rig.send(VmEvent::PausedAtEpoch { op: MIGRATION })).is_none());
 }
 
@@ -95,8 +95,8 @@ fn demoted_primary_takes_over_if_nobody_connects() {
     assert_eq!(rig.core.activity(), VmRoleActivityKind::Secondary);
 
     assert!(rig.wait(LIMITS.pair_connect_ms).is_empty(), "it has no standby yet");
-    assert_eq!(rig.send(VmEvent::MachineReady), [VmEffect::CloseCopy, VmEffect::Load]);
-    let fx = rig.send(VmEvent::Loaded);
+    assert_eq!(rig.send(VmEvent::MachineReady), [VmEffect::StopAcceptingEpochs, VmEffect::LoadDeviceState]);
+    let fx = rig.send(VmEvent::DeviceStateLoaded);
     assert!(matches!(proposed(&fx), Some(VmCommand::TakeOver { op: NEXT, .. })), "{fx:?}");
 }
 
@@ -106,7 +106,7 @@ fn a_former_owner_keeps_its_copy_however_late_its_standby_is() {
     rig.record.pair = next_pair(ME);
     rig.record.home = OTHER.node;
     rig.commit(7, running(OTHER));
-    assert!(!rig.wait(10 * LIMITS.connect_ms).contains(&VmEffect::Discard));
+    assert!(!rig.wait(10 * LIMITS.connect_ms).contains(&VmEffect::DiscardMachine));
 }
 
 #[test]
@@ -114,13 +114,13 @@ fn a_successor_holds_output_and_tracks_writes_before_it_loads_the_guest() {
     let (mut rig, first) = promoted(secondary_with_copy());
     let continue_pair = VmEffect::ContinuePair { op: NEXT, to: OTHER, generation: Generation(7) };
     assert_eq!(first[..2], [VmEffect::Promote, continue_pair]);
-    assert!(!first.contains(&VmEffect::Load) && rig.confirm(&first, 3).is_empty());
-    assert_eq!(rig.send(VmEvent::PairCopied), [VmEffect::Load]);
-    assert!(resumes(&rig.send(VmEvent::Loaded)));
+    assert!(!first.contains(&VmEffect::LoadDeviceState) && rig.confirm(&first, 3).is_empty());
+    assert_eq!(rig.send(VmEvent::PairCopied), [VmEffect::LoadDeviceState]);
+    assert!(resumes(&rig.send(VmEvent::DeviceStateLoaded)));
 
     let fx = rig.send(VmEvent::Resumed);
-    assert_contains(&fx, &VmEffect::Protected { generation: Generation(7) });
-    assert!(matches!(proposed(&fx), Some(VmCommand::Arrived { op: MIGRATION, .. })), "{fx:?}");
+    assert_contains(&fx, &VmEffect::BeginProtection { generation: Generation(7) });
+    assert!(matches!(proposed(&fx), Some(VmCommand::CompleteMigration { op: MIGRATION, .. })), "{fx:?}");
 }
 
 #[test]
@@ -136,10 +136,10 @@ fn successor_without_secondary_ends_pair_and_retries_resume() {
     rig.confirm(&first, 3);
     let pending = rig.send(session_lost());
     assert!(matches!(proposed(&pending), Some(VmCommand::EndPair { op: NEXT, .. })));
-    assert!(rig.send(VmEvent::PairCopied).is_empty() && rig.send(VmEvent::Loaded).is_empty());
+    assert!(rig.send(VmEvent::PairCopied).is_empty() && rig.send(VmEvent::DeviceStateLoaded).is_empty());
     assert!(rig.reply(&pending, owned(8)).contains(&VmEffect::Resume { generation: Generation(8) }));
     let fx = rig.send(VmEvent::NotResumed("its volume does not answer".into()));
-    assert!(!fx.contains(&VmEffect::Discard) && rig.core.activity() == VmRoleActivityKind::Resuming, "{fx:?}");
+    assert!(!fx.contains(&VmEffect::DiscardMachine) && rig.core.activity() == VmRoleActivityKind::Resuming, "{fx:?}");
 }
 
 #[test]
@@ -147,7 +147,7 @@ fn successor_without_copy_waits_for_takeover() {
     let (mut rig, _) = promoted(secondary_with_copy());
     rig.send(VmEvent::PairCopied);
     let fx = rig.send(VmEvent::LoadFailed("a section is missing".into()));
-    assert!(matches!(fx[..], [VmEffect::HandOff { .. }, VmEffect::Discard]), "{fx:?}");
+    assert!(matches!(fx[..], [VmEffect::HandOff { .. }, VmEffect::DiscardMachine]), "{fx:?}");
     assert!(rig.send(VmEvent::Discarded).is_empty());
     assert!(rig.wait(LIMITS.take_over_ms - 1).is_empty());
     assert!(matches!(proposed(&rig.wait(1)), Some(VmCommand::Release { .. })));
@@ -156,17 +156,20 @@ fn successor_without_copy_waits_for_takeover() {
 #[test]
 fn a_secondary_whose_standby_is_replaced_takes_over_with_the_next_one() {
     let mut rig = secondary_with_copy();
-    let devices = MigrationStandbyDevices { index: 90, without: None };
+    let devices = MigrationStandbyDevices { index: 90, omitted_device: None };
     rig.wait(10 * LIMITS.connect_ms);
-    assert_eq!(rig.send(VmEvent::RebuildRequested(devices.clone())), [VmEffect::RebuildStandby(devices)]);
+    assert_eq!(rig.send(VmEvent::StandbyRebuildRequested(devices.clone())), [VmEffect::RebuildStandby(devices)]);
     assert!(rig.send(owner_lost(&rig)).is_empty() && rig.wait(LIMITS.pair_fence_ms).is_empty(), "its copy stays");
-    assert_eq!(rig.send(VmEvent::MachineReady), [VmEffect::CloseCopy, VmEffect::Load]);
-    assert!(takes_over(&rig.send(VmEvent::Loaded)));
+    assert_eq!(rig.send(VmEvent::MachineReady), [VmEffect::StopAcceptingEpochs, VmEffect::LoadDeviceState]);
+    assert!(takes_over(&rig.send(VmEvent::DeviceStateLoaded)));
 }
 
 #[test]
 fn a_standby_that_is_being_loaded_is_not_replaced() {
     let mut rig = secondary_with_copy();
-    assert_eq!(rig.send(owner_lost(&rig)), [VmEffect::CloseCopy, VmEffect::Load]);
-    assert!(rig.send(VmEvent::RebuildRequested(MigrationStandbyDevices { index: 90, without: None })).is_empty());
+    assert_eq!(rig.send(owner_lost(&rig)), [VmEffect::StopAcceptingEpochs, VmEffect::LoadDeviceState]);
+    assert!(
+        rig.send(VmEvent::StandbyRebuildRequested(MigrationStandbyDevices { index: 90, omitted_device: None }))
+            .is_empty()
+    );
 }

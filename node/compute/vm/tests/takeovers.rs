@@ -6,7 +6,7 @@ use crate::rig::{lockstep::*, *};
 fn taken_from_here(rig: &mut VmCoreTestRig, failed: bool) -> Effects {
     rig.record.pair = None;
     rig.record.home = OTHER.node;
-    rig.record.takeover = Some(TakeoverAwaitingLease { op: OP, from: ME, in_vain: failed });
+    rig.record.takeover = Some(TakeoverAwaitingLease { op: OP, previous_owner: ME, guest_never_ran: failed });
     rig.commit(7, running(OTHER))
 }
 
@@ -19,11 +19,11 @@ fn taking_over() -> VmCoreTestRig {
 }
 
 fn hands_back(fx: &Effects) -> bool {
-    matches!(proposed(fx), Some(VmCommand::GiveBack { op: OP, expect: Generation(7), .. }))
+    matches!(proposed(fx), Some(VmCommand::HandBack { op: OP, expect: Generation(7), .. }))
 }
 
 fn proposes_continue(fx: &Effects) -> bool {
-    matches!(proposed(fx), Some(VmCommand::Continue { expect: Generation(7), .. }))
+    matches!(proposed(fx), Some(VmCommand::ResumeKeptGuest { expect: Generation(7), .. }))
 }
 
 #[test]
@@ -31,11 +31,11 @@ fn an_owner_keeps_its_copy_until_the_guest_runs_at_its_secondary() {
     let mut rig = protected();
     let fx = taken_from_here(&mut rig, false);
     assert!(matches!(&fx[..], [VmEffect::CloseGate, VmEffect::Disconnect { .. }, VmEffect::Pause]), "{fx:?}");
-    assert_eq!(rig.core.gate(), None);
+    assert_eq!(rig.core.gate_open_for(), None);
     assert!(rig.send(VmEvent::Paused).is_empty() && rig.wait(3_600_000).is_empty(), "however long it takes");
 
     rig.record.takeover = None;
-    assert_eq!(rig.publish(), [VmEffect::Discard]);
+    assert_eq!(rig.publish(), [VmEffect::DiscardMachine]);
 }
 
 #[test]
@@ -43,15 +43,19 @@ fn former_primary_resumes_after_failed_takeover() {
     let mut rig = protected();
     taken_from_here(&mut rig, false);
     rig.send(VmEvent::Paused);
-    rig.record.takeover = rig.record.takeover.map(|taken| TakeoverAwaitingLease { in_vain: true, ..taken });
-    assert_eq!(rig.publish(), [VmEffect::Keep { generation: Generation(6) }], "its machine was fenced permanently");
-    assert_eq!(rig.send(VmEvent::Kept), [VmEffect::Discard]);
+    rig.record.takeover = rig.record.takeover.map(|taken| TakeoverAwaitingLease { guest_never_ran: true, ..taken });
+    assert_eq!(
+        rig.publish(),
+        [VmEffect::KeepGuest { generation: Generation(6) }],
+        "its machine was fenced permanently"
+    );
+    assert_eq!(rig.send(VmEvent::GuestKept), [VmEffect::DiscardMachine]);
     let pending = rig.send(VmEvent::Discarded);
     assert!(proposes_continue(&pending), "{pending:?}");
     assert_eq!(rig.reply(&pending, owned(8)), [VmEffect::RestoreKept { generation: Generation(8) }]);
     assert!(resumes(&rig.send(VmEvent::MachineReady)));
     let fx = rig.send(VmEvent::Resumed);
-    assert!(matches!(proposed(&fx), Some(VmCommand::Leased { .. })), "this completes the takeover: {fx:?}");
+    assert!(matches!(proposed(&fx), Some(VmCommand::CommitToLease { .. })), "this completes the takeover: {fx:?}");
 }
 
 #[test]
@@ -59,7 +63,7 @@ fn copy_that_cannot_be_kept_is_discarded() {
     let mut rig = protected();
     taken_from_here(&mut rig, true);
     rig.send(VmEvent::Paused);
-    assert_eq!(rig.send(VmEvent::KeepFailed("the disk is full".into())), [VmEffect::Discard]);
+    assert_eq!(rig.send(VmEvent::KeepFailed("the disk is full".into())), [VmEffect::DiscardMachine]);
 }
 
 #[test]
@@ -67,9 +71,9 @@ fn exiting_daemon_keeps_its_copy_if_takeover_is_slow() {
     let mut rig = exiting();
     taken_from_here(&mut rig, false);
     assert!(rig.send(VmEvent::Paused).is_empty() && rig.core.blocks_exit(), "it waits for the guest to run there");
-    assert_eq!(rig.send(VmEvent::HandOffTimedOut), [VmEffect::Keep { generation: Generation(6) }]);
+    assert_eq!(rig.send(VmEvent::TakeoverTimedOut), [VmEffect::KeepGuest { generation: Generation(6) }]);
     assert_eq!(rig.core.keep_status(), GuestPreservationStatus::InProgress);
-    assert!(rig.send(VmEvent::Kept).is_empty());
+    assert!(rig.send(VmEvent::GuestKept).is_empty());
     assert!(rig.core.keep_status() == GuestPreservationStatus::Done && !rig.core.blocks_exit());
 }
 
@@ -77,12 +81,12 @@ fn exiting_daemon_keeps_its_copy_if_takeover_is_slow() {
 fn restarted_primary_resumes_only_after_failed_takeover() {
     let mut rig = VmCoreTestRig::with_kept_guest(6);
     rig.record.home = OTHER.node;
-    rig.record.takeover = Some(TakeoverAwaitingLease { op: OP, from: ME_BEFORE, in_vain: false });
+    rig.record.takeover = Some(TakeoverAwaitingLease { op: OP, previous_owner: ME_BEFORE, guest_never_ran: false });
     assert!(rig.commit(7, running(OTHER)).is_empty() && rig.wait(3_600_000).is_empty());
     assert_eq!(rig.record.kept_generation(Generation(6), ME.node), Some(Generation(6)), "it keeps its generation");
     assert_eq!(rig.record.kept_generation(Generation(5), ME.node), None);
 
-    rig.record.takeover = Some(TakeoverAwaitingLease { op: OP, from: ME_BEFORE, in_vain: true });
+    rig.record.takeover = Some(TakeoverAwaitingLease { op: OP, previous_owner: ME_BEFORE, guest_never_ran: true });
     let pending = rig.publish();
     assert!(proposes_continue(&pending), "{pending:?}");
     assert_eq!(rig.reply(&pending, owned(8)), [VmEffect::RestoreKept { generation: Generation(8) }]);
@@ -100,7 +104,7 @@ fn restarted_primary_resumes_only_after_failed_takeover() {
 fn secondary_hands_back_if_copy_is_lost_before_resume() {
     let mut rig = taking_over();
     let fx = rig.send(qemu_killed());
-    assert!(fx.contains(&VmEffect::Discard) && !resumes(&fx), "{fx:?}");
+    assert!(fx.contains(&VmEffect::DiscardMachine) && !resumes(&fx), "{fx:?}");
     let pending = rig.send(VmEvent::Discarded);
     assert!(hands_back(&pending), "it must not reboot yet: {pending:?}");
     assert!(rig.core.blocks_exit());
@@ -117,8 +121,8 @@ fn secondary_hands_back_if_copy_is_lost_before_resume() {
 fn unwritable_takeover_marker_falls_back_to_the_log() {
     let mut rig = taking_over();
     let pending = rig.send(VmEvent::CommitToRunFailed("the disk is full".into()));
-    assert!(matches!(proposed(&pending), Some(VmCommand::Leased { .. })), "{pending:?}");
-    assert!(!resumes(&pending) && !pending.contains(&VmEffect::Discard), "{pending:?}");
+    assert!(matches!(proposed(&pending), Some(VmCommand::CommitToLease { .. })), "{pending:?}");
+    assert!(!resumes(&pending) && !pending.contains(&VmEffect::DiscardMachine), "{pending:?}");
     let fx = rig.reply(&pending, owned(7));
     assert!(resumes(&fx), "{fx:?}");
 }
@@ -131,7 +135,7 @@ fn takeover_requires_a_lease_immediately() {
     rig.record.protection = Protection::None;
     rig.publish();
     rig.send(owner_lost(&rig));
-    rig.send(VmEvent::Loaded);
+    rig.send(VmEvent::DeviceStateLoaded);
     let fx = rig.wait(LIMITS.pair_fence_ms);
     rig.reply(&fx, owned(7));
     assert!(resumes(&rig.send(VmEvent::CommittedToRun)));
@@ -145,8 +149,8 @@ fn a_guest_that_was_taken_over_waits_for_its_disks() {
     assert!(resumes(&rig.send(VmEvent::CommittedToRun)));
     let failure = || VmEvent::NotResumed("no answer for 5000 ms".into());
     assert!(rig.send(failure()).is_empty(), "it is the only copy");
-    assert!(rig.send(VmEvent::Keep).is_empty(), "the next daemon could not roll the disks back");
-    let fx = rig.wait(LIMITS.restart_ms);
+    assert!(rig.send(VmEvent::KeepRequested).is_empty(), "the next daemon could not roll the disks back");
+    let fx = rig.wait(LIMITS.start_backoff_ms);
     let fx = if resumes(&fx) { fx } else { rig.confirm(&fx, 2) };
     assert!(resumes(&fx), "{fx:?}");
 
@@ -170,7 +174,7 @@ fn takeover_committed_after_qemu_exit_hands_back() {
     let mut rig = secondary_loaded();
     let pending = rig.wait(LIMITS.pair_fence_ms);
     assert!(takes_over(&pending));
-    assert!(rig.send(qemu_killed()).contains(&VmEffect::Discard));
+    assert!(rig.send(qemu_killed()).contains(&VmEffect::DiscardMachine));
     rig.send(VmEvent::Discarded);
     assert!(hands_back(&rig.reply(&pending, owned(7))));
 }
@@ -179,7 +183,7 @@ fn takeover_committed_after_qemu_exit_hands_back() {
 fn restarted_secondary_hands_back_only_if_guest_never_ran() {
     let next = |failed_takeover| {
         let mut rig = VmCoreTestRig::with_inherited(PreviousDaemonLeftovers { failed_takeover, ..Default::default() });
-        rig.record.takeover = Some(TakeoverAwaitingLease { op: OP, from: OTHER, in_vain: false });
+        rig.record.takeover = Some(TakeoverAwaitingLease { op: OP, previous_owner: OTHER, guest_never_ran: false });
         let fx = rig.commit(7, running(ME_BEFORE));
         (rig, fx)
     };
@@ -199,14 +203,14 @@ fn restarted_secondary_hands_back_only_if_guest_never_ran() {
 #[test]
 fn unsaved_guest_stays_paused_while_takeover_is_possible() {
     let mut rig = exiting();
-    rig.send(VmEvent::HandOffTimedOut);
+    rig.send(VmEvent::TakeoverTimedOut);
     rig.send(VmEvent::Paused);
     for _ in 0..3 {
         assert!(rig.send(VmEvent::KeepFailed("the disk is full".into())).is_empty(), "neither resumed nor given up");
         assert_eq!(rig.core.keep_status(), GuestPreservationStatus::InProgress);
-        assert_eq!(rig.core.deadline(), Some(rig.now + LIMITS.restart_ms));
-        assert_eq!(rig.wait(LIMITS.restart_ms), [VmEffect::Keep { generation: Generation(6) }]);
+        assert_eq!(rig.core.deadline(), Some(rig.now + LIMITS.start_backoff_ms));
+        assert_eq!(rig.wait(LIMITS.start_backoff_ms), [VmEffect::KeepGuest { generation: Generation(6) }]);
     }
-    rig.send(VmEvent::Kept);
+    rig.send(VmEvent::GuestKept);
     assert_eq!(rig.core.keep_status(), GuestPreservationStatus::Done);
 }

@@ -1,8 +1,8 @@
 //! Hands each API request to the [service](crate::services) of its domain.
 //!
 //! Most sections of the API's table belong to one service, which implements the section's trait. The others span
-//! several services, and are dispatched here verb by verb. Those methods return the service's future as it is, so the
-//! compiler has no second state machine to build for each verb.
+//! several services, and are dispatched here verb by verb. Most of those methods return the service's future as it is,
+//! so the compiler has no second state machine to build for each verb.
 
 use std::time::Duration;
 

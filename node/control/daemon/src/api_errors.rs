@@ -31,30 +31,30 @@ pub(crate) fn refusal_error(refusal: &Refusal) -> ApiError {
         Refusal::NoSuchBackupTask(_) => error(ErrorCode::OperationNotFound),
         Refusal::NoSuchReplica { volume, .. } => error(ErrorCode::ReplicaNotFound).volume(volume),
         Refusal::Invalid { .. } => error(ErrorCode::InvalidArgument),
-        Refusal::Founding(_) | Refusal::Backup(_) => error(ErrorCode::FailedPrecondition),
+        Refusal::BootstrapState(_) | Refusal::WrongBackupState(_) => error(ErrorCode::FailedPrecondition),
         Refusal::NameTaken(_) => error(ErrorCode::AlreadyExists),
-        Refusal::Token(_) => error(ErrorCode::JoinTokenRejected),
-        Refusal::Generation { vm, .. } | Refusal::StaleIncarnation { vm, .. } | Refusal::VmModified(vm) => {
+        Refusal::JoinToken(_) => error(ErrorCode::JoinTokenRejected),
+        Refusal::StaleGeneration { vm, .. } | Refusal::StaleIncarnation { vm, .. } | Refusal::VmModified(vm) => {
             error(ErrorCode::ConcurrentModification).vm(vm)
         }
         Refusal::IncarnationChanged { node, .. } => error(ErrorCode::ConcurrentModification).node(node),
-        Refusal::VolumeGeneration { volume, .. } | Refusal::VolumeVersion { volume, .. } => {
+        Refusal::StaleVolumeGeneration { volume, .. } | Refusal::StaleSetVersion { volume, .. } => {
             error(ErrorCode::ConcurrentModification).volume(volume)
         }
         Refusal::NotPermitted { vm, .. } | Refusal::WrongPhase { vm, .. } => error(ErrorCode::InvalidVmState).vm(vm),
         Refusal::QuotaExceeded(_) => {
             error(ErrorCode::QuotaExceeded).hint("see `pollux quota list`; an admin can raise it")
         }
-        Refusal::Full { .. } => error(ErrorCode::LimitExceeded),
-        Refusal::Ended(_) => error(ErrorCode::OperationFinished),
-        Refusal::Removed(node) => error(ErrorCode::InvalidNodeState).node(node),
+        Refusal::LimitReached { .. } => error(ErrorCode::LimitExceeded),
+        Refusal::OperationEnded(_) => error(ErrorCode::OperationFinished),
+        Refusal::NodeRemoved(node) => error(ErrorCode::InvalidNodeState).node(node),
         Refusal::NodeInUse { node, .. } => error(ErrorCode::NodeInUse).node(node),
         Refusal::PoolInUse { pool, .. } => error(ErrorCode::PoolInUse).pool(pool),
-        Refusal::NotTheWriter { volume, .. } | Refusal::Volume { volume, .. } => {
+        Refusal::NotTheWriter { volume, .. } | Refusal::WrongVolumeState { volume, .. } => {
             error(ErrorCode::InvalidVolumeState).volume(volume)
         }
-        Refusal::TooOld { node, .. } => error(ErrorCode::UpgradeRequired).node(node),
-        Refusal::NotYet { .. } => error(ErrorCode::UpgradeRequired),
+        Refusal::DaemonTooOld { node, .. } => error(ErrorCode::UpgradeRequired).node(node),
+        Refusal::LevelTooLow { .. } => error(ErrorCode::UpgradeRequired),
         Refusal::Fault(_) => error(ErrorCode::FaultRejected),
     }
 }

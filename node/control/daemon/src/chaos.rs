@@ -159,7 +159,7 @@ fn view(state: &ClusterState, now: UnixMs) -> ChaosView {
         until: permission.until,
         nodes: permission.nodes.iter().map(|node| state.node_name(*node)).collect(),
         faults: permission.kinds.iter().copied().map(kind_to_api).collect(),
-        left: permission.left,
+        left: permission.faults_left,
     };
     ChaosView {
         permission: state.chaos.permission_at(now).map(permission),

@@ -51,7 +51,7 @@ impl ClusterHandle {
     pub(crate) async fn current_state(&self) -> Arc<ClusterState> {
         // The read waits until this node has every committed entry. An older state is safe to go on with: the log
         // checks each change again when it applies it.
-        if let Err(error) = self.consensus.linearizable(Duration::from_millis(READ_MS_MAX)).await {
+        if let Err(error) = self.consensus.linearizable_read(Duration::from_millis(READ_MS_MAX)).await {
             tracing::debug!(%error, "responding from local state");
         }
         if !self.wait_initialized(READ_MS_MAX).await {
@@ -62,7 +62,7 @@ impl ClusterHandle {
 
     /// Waits until this node has applied every entry that was committed before the call. That needs a quorum.
     pub(crate) async fn ensure_current(&self) -> Result<(), ApiError> {
-        let read = self.consensus.linearizable(Duration::from_millis(READ_TIMEOUT_MS)).await;
+        let read = self.consensus.linearizable_read(Duration::from_millis(READ_TIMEOUT_MS)).await;
         read.map(drop).map_err(|error| {
             let name = self.identity.name();
             let error = self.applied().resolve_ids(&error.to_string());
@@ -135,14 +135,15 @@ impl ClusterHandle {
         self.propose_because(command, None).await
     }
 
-    /// With a `trigger`, the cluster proposes it by itself, for that reason.
+    /// With a `automatic_reason`, the cluster proposes it by itself, for that reason.
     pub(crate) async fn propose_because(
         &self,
         command: Command,
-        trigger: Option<String>,
+        automatic_reason: Option<String>,
     ) -> Result<(OpId, ApplyOutcome), ApiError> {
         let id = self.ids.next_id();
-        let (outcome, _) = self.submit(Proposal { trigger, ..self.proposal_with_id(id, command) }, None).await?;
+        let (outcome, _) =
+            self.submit(Proposal { automatic_reason, ..self.proposal_with_id(id, command) }, None).await?;
         Ok((id, outcome))
     }
 
@@ -172,7 +173,7 @@ impl ClusterHandle {
             let networks = networks.iter().flat_map(|network| network.parse()).collect();
             Box::new(AccessScope { tags, networks })
         });
-        Proposal { id, by: self.identity.node(), at, user: name, scope, trigger: None, command }
+        Proposal { id, proposer: self.identity.node(), at, user: name, scope, automatic_reason: None, command }
     }
 
     /// Submits a [`proposal`](Self::proposal); returns its outcome and log index. With `lost`, it commits only

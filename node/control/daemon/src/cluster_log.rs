@@ -50,7 +50,7 @@ impl ReplicatedLog for ConsensusWithMetrics {
     }
 
     async fn catch_up(&self, deadline: Duration) -> Result<(), BoxError> {
-        self.0.linearizable(deadline).await.map(drop).map_err(BoxError::from)
+        self.0.linearizable_read(deadline).await.map(drop).map_err(BoxError::from)
     }
 }
 

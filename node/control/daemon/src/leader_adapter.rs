@@ -98,18 +98,21 @@ impl LeaderContext for LeaderAdapter {
             let is_remote = is_urgent && state.unsynced_volume_on(&vm.spec, to.id).is_some();
             let storage = if is_remote { MigrationStorageMode::RemoteStorage } else { MigrationStorageMode::Auto };
             let storage_options = StorageMigrationOptions { storage, pool: None, is_automatic: true };
-            let along = self.vms.preflight_checker(&state, &health).check_migration(vm, to, &storage_options).await?;
+            let migrating_volumes =
+                self.vms.preflight_checker(&state, &health).check_migration(vm, to, &storage_options).await?;
 
             let options = MigrationOptions {
                 blackout_ms_max: BLACKOUT_MS_DEFAULT,
                 bandwidth: None,
-                // Only an urgent migration may slow the guest down. `warm` would pause it for the whole copy.
-                throttle: is_urgent,
-                warm: false,
+                // Only an urgent migration may slow the guest down. `pause_throughout` would pause it for the whole
+                // copy.
+                may_throttle: is_urgent,
+                pause_throughout: false,
             };
-            // `along` are the volumes that migrate with the VM. With `expect`, the log refuses if its owner has
-            // changed.
-            let command = VmCommand::BeginMove { vm: vm.id, expect: vm.generation, to: to.id, options, along };
+            // `migrating_volumes` are the volumes that migrate with the VM. With `expect`, the log refuses if its owner
+            // has changed.
+            let command =
+                VmCommand::BeginMigration { vm: vm.id, expect: vm.generation, to: to.id, options, migrating_volumes };
             self.cluster.propose_because(command.into(), Some(trigger)).await?;
             Ok(())
         })

@@ -10,7 +10,7 @@
 //!
 //! **In:** user requests ([`pollux_http::ApiBackend`]) and RPCs from other daemons. **Out:** proposals, responses and
 //! metrics. VMs, volumes and leader tasks are separate packages, which the daemon starts and stops. Each domain has a
-//! service; `services.rs` shows which of them calls which.
+//! service; `services.rs` shows which of them holds which.
 //!
 //! It must never depend on the CLI: the binary passes in its settings ([`DaemonRunConfig`]).
 

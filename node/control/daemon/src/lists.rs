@@ -92,7 +92,7 @@ impl MonitoringService {
         // another cluster's cursor, which would block until this cluster had as many events. Ordinary long polls skip
         // the read.
         if let Some(after) = query.after.filter(|after| *after > state.last_event)
-            && self.cluster.consensus.linearizable(Duration::from_millis(READ_MS_MAX)).await.is_ok()
+            && self.cluster.consensus.linearizable_read(Duration::from_millis(READ_MS_MAX)).await.is_ok()
         {
             state = self.cluster.applied();
             if after > state.last_event {

@@ -56,7 +56,7 @@ impl OperationService {
                 self.volumes.rebuild_progress(state, volume, to).await
             }
             OperationKind::Migrate { .. }
-            | OperationKind::MoveVolume { .. }
+            | OperationKind::MigrateVolume { .. }
             | OperationKind::Drain { .. }
             | OperationKind::Rebuild { .. }
             | OperationKind::Balance => None,

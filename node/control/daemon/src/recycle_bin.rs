@@ -115,7 +115,7 @@ impl RecycleBinService {
 
         // It prefers its former home, and then a host that is up.
         let hosts = state.hosts().map(|node| node.id);
-        let home = hosts.max_by_key(|node| (*node == vm.home, !state.availability.down.contains(node)));
+        let home = hosts.max_by_key(|node| (*node == vm.home, !state.recorded_availability.down.contains(node)));
         let home = home.unwrap_or(vm.home);
 
         // Under another name it is meant to exist beside its successor, which may be a restored backup of it.

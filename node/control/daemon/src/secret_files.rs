@@ -60,7 +60,7 @@ pub(crate) async fn ask_other_hosts<T, F: Future<Output = Option<Option<T>>>>(
     ask: impl Fn(NodeId) -> F,
 ) -> Option<T> {
     let state = cluster.applied();
-    let others = state.hosts().map(|node| node.id).filter(|node| !state.availability.down.contains(node));
+    let others = state.hosts().map(|node| node.id).filter(|node| !state.recorded_availability.down.contains(node));
     let others: Vec<_> = others.filter(|node| *node != cluster.identity.node()).collect();
     // `ask` yields `None` if a host does not respond, and `Some(None)` if it lacks the secrets. Both are skipped.
     let replies = stream::iter(others).map(ask).buffer_unordered(QUERIES_MAX);

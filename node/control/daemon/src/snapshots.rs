@@ -121,8 +121,8 @@ impl Snapshots for SnapshotService {
                 volume: volume.id,
                 // The log refuses if the volume has had a new writer, or its replicas have changed, since this lookup.
                 expect: volume.generation,
-                version: volume.version,
-                to: snapshot.id,
+                version: volume.set_version,
+                snapshot: snapshot.id,
                 sources: sources(snapshot, &reflink),
             });
         }
@@ -235,15 +235,16 @@ impl SnapshotService {
         let nodes: BTreeSet<NodeId> =
             replicas.filter_map(|replica| Some(state.pools.get(&replica.pool)?.node)).collect();
         let reports = usage_on(&self.peers, &nodes).await.into_iter();
-        // A reflink clones a file without copying its data. `shares` says that the pool's file system supports it.
-        let sharing = reports.filter(|usage| usage.space.as_ref().is_ok_and(|space| space.shares));
+        // A reflink clones a file without copying its data. `supports_snapshots` says that the pool's file system
+        // supports it.
+        let sharing = reports.filter(|usage| usage.space.as_ref().is_ok_and(|space| space.supports_snapshots));
         let reflink: BTreeSet<PoolId> = sharing.map(|usage| usage.pool).collect();
 
         for volume in volumes {
             let can_reflink =
                 |id: &ReplicaId| volume.replicas.get(id).is_some_and(|replica| reflink.contains(&replica.pool));
             // Only an in-sync replica has the data to clone.
-            if !volume.set.iter().any(can_reflink) {
+            if !volume.in_sync.iter().any(can_reflink) {
                 let places: Vec<String> =
                     volume.replicas.values().map(|replica| state.pool_location(replica.pool)).collect();
                 let reason = format!(
@@ -343,7 +344,7 @@ fn resolve_target<'a>(
             let volume = find_volume(state, volume)?;
             // For a single volume, its VM matters only while it runs: a snapshot must pause it, and a rollback is
             // refused.
-            let user = volume.user.and_then(|vm| state.vms.get(&vm)).filter(|vm| vm.phase.owner().is_some());
+            let user = volume.attached_vm.and_then(|vm| state.vms.get(&vm)).filter(|vm| vm.phase.owner().is_some());
             Ok((user, vec![volume]))
         }
         (Some(_), Some(_)) | (None, None) => Err(ApiError::invalid("name either a VM or a volume")),
@@ -355,7 +356,7 @@ fn find_parts<'a>(state: &'a ClusterState, of: &SnapshotRef) -> Result<Vec<&'a V
     let (_, volumes) = resolve_target(state, of)?;
     let is_part = |candidate: &&Volume| {
         let Some(snapshot) = &candidate.snapshot else { return false };
-        snapshot.label == of.name && volumes.iter().any(|volume| volume.id == snapshot.of)
+        snapshot.label == of.name && volumes.iter().any(|volume| volume.id == snapshot.source_volume)
     };
     let parts: Vec<&Volume> = state.volumes.values().filter(is_part).collect();
 
@@ -382,7 +383,9 @@ fn consistent_parts<'a>(
 
     let one_by_one = "use its volumes one by one: `--volume NAME`";
     let part = |volume: &&Volume| {
-        let part = parts.iter().find(|part| part.snapshot.as_ref().is_some_and(|snapshot| snapshot.of == volume.id));
+        let part = parts
+            .iter()
+            .find(|part| part.snapshot.as_ref().is_some_and(|snapshot| snapshot.source_volume == volume.id));
         part.copied().ok_or_else(|| {
             let reason = format!("volume {} has no snapshot {}: it was attached later", volume.name, of.name);
             ApiError::new(ErrorCode::SnapshotIncomplete, reason)
@@ -394,7 +397,7 @@ fn consistent_parts<'a>(
     let all = volumes.iter().map(part).collect::<Result<Vec<&Volume>, ApiError>>()?;
 
     // Snapshots of single volumes can share a name without showing the same moment.
-    let moments: BTreeSet<u64> = all.iter().filter_map(|part| Some(part.snapshot.as_ref()?.moment)).collect();
+    let moments: BTreeSet<u64> = all.iter().filter_map(|part| Some(part.snapshot.as_ref()?.taken_at)).collect();
     if moments.len() > 1 {
         let reason = format!("snapshots {} of its volumes were taken at different times", of.name);
         return Err(ApiError::new(ErrorCode::SnapshotIncomplete, reason).about(subjects(of)).hint(one_by_one));
@@ -411,8 +414,8 @@ fn detached_since(state: &ClusterState, of: &SnapshotRef, parts: &[&Volume]) -> 
 
     let snapshots = state.volumes.values().filter_map(|part| part.snapshot.as_ref());
     // A snapshot does not record its VM. Its parts are recognized by their common name and moment.
-    let simultaneous = snapshots.filter(|snapshot| snapshot.label == own.label && snapshot.moment == own.moment);
-    let originals: BTreeSet<VolumeId> = simultaneous.map(|snapshot| snapshot.of).collect();
+    let simultaneous = snapshots.filter(|snapshot| snapshot.label == own.label && snapshot.taken_at == own.taken_at);
+    let originals: BTreeSet<VolumeId> = simultaneous.map(|snapshot| snapshot.source_volume).collect();
 
     // Another VM may have had a snapshot of this name in the same millisecond, which includes its first disk.
     let has_own_snapshot = |vm: &Vm| {
@@ -420,9 +423,9 @@ fn detached_since(state: &ClusterState, of: &SnapshotRef, parts: &[&Volume]) -> 
         disks.next().is_some_and(|first| originals.contains(&first.volume))
     };
     let is_among_parts =
-        |volume: &Volume| parts.iter().flat_map(|part| &part.snapshot).any(|part| part.of == volume.id);
+        |volume: &Volume| parts.iter().flat_map(|part| &part.snapshot).any(|part| part.source_volume == volume.id);
     let is_detached = |volume: &&Volume| {
-        let user = volume.user.and_then(|vm| state.vms.get(&vm));
+        let user = volume.attached_vm.and_then(|vm| state.vms.get(&vm));
         !is_among_parts(volume) && !user.is_some_and(has_own_snapshot) && crate::visibility::volume(state, volume)
     };
     let originals = originals.iter().filter_map(|id| state.volumes.get(id));
@@ -431,8 +434,8 @@ fn detached_since(state: &ClusterState, of: &SnapshotRef, parts: &[&Volume]) -> 
 
 /// Rejects a snapshot that is in progress or was abandoned, with advice on deleting it.
 fn check_finished(of: &SnapshotRef, parts: &[&Volume]) -> Result<(), ApiError> {
-    // `whole` is set once the node that took the snapshot has confirmed its clones.
-    if parts.iter().all(|part| part.snapshot.as_ref().is_some_and(|snapshot| snapshot.whole)) {
+    // `is_finished` is set once the node that took the snapshot has confirmed its clones.
+    if parts.iter().all(|part| part.snapshot.as_ref().is_some_and(|snapshot| snapshot.is_finished)) {
         return Ok(());
     }
     let (whose, flag, name) = match (&of.vm, &of.volume) {
@@ -451,8 +454,8 @@ fn view_of(state: &ClusterState, of: &SnapshotRef) -> Result<SnapshotView, ApiEr
 }
 
 fn view(state: &ClusterState, name: &str, parts: &[&Volume]) -> SnapshotView {
-    let source = |part: &Volume| part.snapshot.as_ref().and_then(|snapshot| state.volumes.get(&snapshot.of));
-    let user = parts.iter().find_map(|part| state.vms.get(&source(part)?.user?));
+    let source = |part: &Volume| part.snapshot.as_ref().and_then(|snapshot| state.volumes.get(&snapshot.source_volume));
+    let user = parts.iter().find_map(|part| state.vms.get(&source(part)?.attached_vm?));
     let volumes = parts.iter().map(|part| SnapshotMemberVolume {
         of: source(part).map_or_else(|| part.name.clone(), |of| of.name.clone()),
         name: part.name.clone(),
@@ -462,8 +465,8 @@ fn view(state: &ClusterState, name: &str, parts: &[&Volume]) -> SnapshotView {
     SnapshotView {
         name: name.to_owned(),
         vm: user.map(|vm| vm.spec.name.clone()),
-        taken: parts.iter().map(|part| part.created).min().unwrap_or_default(),
-        usable: parts.iter().all(|part| part.snapshot.as_ref().is_some_and(|snapshot| snapshot.whole)),
+        taken: parts.iter().map(|part| part.created_at).min().unwrap_or_default(),
+        usable: parts.iter().all(|part| part.snapshot.as_ref().is_some_and(|snapshot| snapshot.is_finished)),
         volumes: volumes.collect(),
         frozen: None,
         pause_ms: None,
@@ -481,8 +484,8 @@ fn views(state: &ClusterState) -> Vec<SnapshotView> {
         }
 
         // The volumes of a VM share one key. An unattached volume has its own.
-        let user = state.volumes.get(&snapshot.of).and_then(|of| of.user);
-        let of = if user.is_some() { VolumeId(0) } else { snapshot.of };
+        let user = state.volumes.get(&snapshot.source_volume).and_then(|of| of.attached_vm);
+        let of = if user.is_some() { VolumeId(0) } else { snapshot.source_volume };
         together.entry((user, of, &snapshot.label)).or_default().push(part);
     }
 
@@ -501,21 +504,24 @@ mod tests {
 
     #[test]
     fn an_unfinished_snapshot_is_refused_with_the_command_that_deletes_it() {
-        let part = |whole| {
+        let part = |is_finished| {
             let of = VolumeId(1);
             let label = "monday".to_owned();
             let generation = Generation(1);
-            Volume { snapshot: Some(VolumeSnapshot { of, label, whole, generation, moment: 0 }), ..volume(&[1], &[1]) }
+            Volume {
+                snapshot: Some(VolumeSnapshot { source_volume: of, label, is_finished, generation, taken_at: 0 }),
+                ..volume(&[1], &[1])
+            }
         };
         let of = |vm: Option<&str>, volume: Option<&str>| SnapshotRef {
             vm: vm.map(str::to_owned),
             volume: volume.map(str::to_owned),
             name: "monday".to_owned(),
         };
-        let whole = part(true);
+        let is_finished = part(true);
         let begun = part(false);
-        assert!(check_finished(&of(Some("web"), None), &[&whole, &whole]).is_ok());
-        let refused = check_finished(&of(Some("web"), None), &[&whole, &begun]).expect_err("one part is missing");
+        assert!(check_finished(&of(Some("web"), None), &[&is_finished, &is_finished]).is_ok());
+        let refused = check_finished(&of(Some("web"), None), &[&is_finished, &begun]).expect_err("one part is missing");
         assert!(refused.todo.contains("`pollux snapshot delete web monday`"), "{refused:?}");
         let refused = check_finished(&of(None, Some("data")), &[&begun]).expect_err("it is incomplete");
         assert!(refused.todo.contains("`pollux snapshot delete --volume data monday`"), "{refused:?}");

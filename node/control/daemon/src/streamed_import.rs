@@ -52,7 +52,7 @@ impl TransferService {
         let state = self.cluster.current_state().await;
         // The name is cut so that the prefix fits within the limit for volume names.
         let volume = format!("image-{:.34}", image.name);
-        if state.images.named.contains_key(&image.name) {
+        if state.images.by_name.contains_key(&image.name) {
             return Err(ApiError::new(ErrorCode::AlreadyExists, format!("image {} already exists", image.name))
                 .hint("choose another name, or delete it first; the VMs that were made from it do not need it"));
         }
@@ -62,7 +62,7 @@ impl TransferService {
         let mut simulated = Box::pin(self.creation.plan_volumes(&state, &volumes)).await?;
 
         // Only the name and the notes can be checked before the replicas exist, so the dry run pretends that they do.
-        let id = simulated.last_volume;
+        let id = simulated.last_volume_id;
         if let Some(volume) = simulated.volumes.get_mut(&id) {
             for replica in volume.replicas.values_mut() {
                 replica.is_created = true;
@@ -120,7 +120,7 @@ impl TransferService {
         self.cluster.reject_on_witness("write to a volume")?;
         // Some nodes still run a version without these imports.
         if state.level < IMPORTS_SINCE {
-            return Err(refusal_error(&Refusal::NotYet { needed: IMPORTS_SINCE, cluster: state.level }));
+            return Err(refusal_error(&Refusal::LevelTooLow { needed: IMPORTS_SINCE, cluster: state.level }));
         }
 
         let pool_names = self.volumes.pools_or_default(pools, node).await?;

@@ -52,7 +52,7 @@ fn log(health: Option<&NodeHealth>) -> (api::RaftLogHealthView, String) {
 
 /// The time for which these VMs have lacked their protection until `now`, together; `None`: never.
 pub(crate) fn unprotected<'a>(vms: impl IntoIterator<Item = &'a Vm>, now: UnixMs) -> Option<api::UnprotectedTimeView> {
-    let exposed = vms.into_iter().map(|vm| vm.exposure).filter(|exposure| !exposure.is_none());
+    let exposed = vms.into_iter().map(|vm| vm.unprotected_time).filter(|exposure| !exposure.is_none());
     let times = exposed.map(|exposure| api::UnprotectedTimeView {
         today_ms: exposure.today_ms(now),
         total_ms: exposure.total_ms(now),
@@ -66,7 +66,7 @@ pub(crate) fn unprotected<'a>(vms: impl IntoIterator<Item = &'a Vm>, now: UnixMs
 impl ApiViewBuilder<'_> {
     /// A node as users see it: its facts from the log, its Raft role, and its health as the leader judges it.
     pub(crate) fn node(&self, node: &Node) -> api::NodeView {
-        let info = &node.facts;
+        let info = &node.capabilities;
         let health = self.health.and_then(|health| health.get(&node.id));
         let voter = self.consensus.voters.contains(&node.id);
         let (log, log_trouble) = log(health);
@@ -86,7 +86,7 @@ impl ApiViewBuilder<'_> {
                 Some(LivenessVerdict::Down) => api::NodeHealthView::Down,
                 None => api::NodeHealthView::Unknown,
             },
-            ca_key: node.authority,
+            ca_key: node.holds_ca_key,
             silent_ms: health.map(|health| health.silent_ms),
             log,
             log_trouble,
@@ -102,7 +102,11 @@ impl ApiViewBuilder<'_> {
             bridges: info.bridges.clone(),
             kernel: info.kernel.clone(),
             // Whether the host can track the pages that a guest writes, which live migration needs.
-            tracking: if info.tracking_refused.is_empty() { "ok".into() } else { info.tracking_refused.clone() },
+            tracking: if info.dirty_tracking_error.is_empty() {
+                "ok".into()
+            } else {
+                info.dirty_tracking_error.clone()
+            },
             lacks: info.missing_reasons().map(str::to_owned).collect(),
             labels: node.labels.iter().cloned().collect(),
             rack: node.rack.clone(),
@@ -140,14 +144,16 @@ impl ApiViewBuilder<'_> {
         let (phase, peer, cause) = match &shown {
             vm::VmOwnershipPhase::Stopped { cause } => (api::VmOwnershipPhaseView::Stopped, None, Some(cause)),
             vm::VmOwnershipPhase::Running { .. } => (api::VmOwnershipPhaseView::Running, None, None),
-            vm::VmOwnershipPhase::Moving { to, .. } => (api::VmOwnershipPhaseView::Moving, Some(to.node), None),
-            vm::VmOwnershipPhase::Arriving { from, .. } => (api::VmOwnershipPhaseView::Arriving, Some(from.node), None),
+            vm::VmOwnershipPhase::Migrating { to, .. } => (api::VmOwnershipPhaseView::Moving, Some(to.node), None),
+            vm::VmOwnershipPhase::SwitchedOver { from, .. } => {
+                (api::VmOwnershipPhaseView::Arriving, Some(from.node), None)
+            }
         };
         let operation = shown.migration().map(|(op, _, _)| op).or_else(|| self.state.queued_migration(vm.id));
         let definition = |spec: &vm::VmSpec| spec_to_api(self.state, vm, spec);
         // `vm.next` has the settings that take effect at the next start. Users see how they differ from the current
         // ones.
-        let pending = vm.next.as_deref().map(|next| definition(spec).changes_to(&definition(next)));
+        let pending = vm.next_spec.as_deref().map(|next| definition(spec).changes_to(&definition(next)));
 
         api::VmView {
             id: vm.id.0,
@@ -194,8 +200,8 @@ impl ApiViewBuilder<'_> {
             watchdog: spec_conversions::watchdog_to_api(spec.watchdog),
             priority: spec_conversions::priority_to_api(spec.priority),
             autostart: spec.autostart,
-            since: vm.since,
-            created: vm.created,
+            since: vm.phase_changed_at,
+            created: vm.created_at,
             stop_cause: cause.map(|cause| crate::visibility::resolve_ids(self.state, &stop_cause(cause))),
             failed_starts: vm.failed_starts,
             waits_for: None,
@@ -206,10 +212,10 @@ impl ApiViewBuilder<'_> {
             unprotected: unprotected([vm], host_ms()),
             placement: affinity_rules(self.state, &vm.placement),
             max_latency_ms: vm.lockstep_policy.max_latency_ms,
-            max_held_back_percent: vm.lockstep_policy.max_held_back_percent,
+            max_held_back_percent: vm.lockstep_policy.max_throttle_percent,
             preferred_secondary: vm.lockstep_policy.preferred_secondary.map(|node| self.node_name(node)),
             secondary: vm.pair.as_ref().map(|pair| self.secondary(vm, pair, status.cost, status.comparison)),
-            restarting: vm.reboot.is_some(),
+            restarting: vm.pending_reboot.is_some(),
             tags: spec.annotations().tags.iter().cloned().collect(),
             notes: spec.annotations().notes.clone(),
             managed_by: spec.annotations().managed_by.clone(),
@@ -229,13 +235,15 @@ impl ApiViewBuilder<'_> {
         cost: Option<api::LockstepCost>,
         comparison: Option<api::MemoryVerifyProgressView>,
     ) -> api::SecondaryView {
-        let successor = vm.successor.filter(|successor| successor.of == vm::PairRole::Secondary);
+        let successor = vm.successor.filter(|successor| successor.role == vm::PairRole::Secondary);
         let is_unresponsive = |node| {
             self.health.and_then(|all| all.get(&node)).is_some_and(|health| health.verdict != LivenessVerdict::Alive)
         };
-        let must_replace = match self.state.replace_reason(vm) {
+        let must_replace = match self.state.reason_to_replace_secondary(vm) {
             // A user has just asked for that node. Later it gets the copy whenever it can, and nobody waits for that.
-            Some(ReplaceSecondaryReason::Prefers(node)) => pair.since <= vm.protection_asked && !is_unresponsive(node),
+            Some(ReplaceSecondaryReason::Prefers(node)) => {
+                pair.since <= vm.protection_requested_at && !is_unresponsive(node)
+            }
             Some(
                 ReplaceSecondaryReason::Drained
                 | ReplaceSecondaryReason::LosesReplica
@@ -247,13 +255,13 @@ impl ApiViewBuilder<'_> {
 
         api::SecondaryView {
             node: self.node_name(pair.secondary.node),
-            protects: pair.protects,
+            protects: pair.is_protecting,
             since: pair.since,
             leaves: self.state.unwanted_pair(vm).is_some() || successor.is_some() || must_replace,
             successor: successor.map(|successor| self.node_name(successor.to.node)),
             // A guest can be throttled during the initial copy, which should be visible too.
-            cost: cost.filter(|cost| pair.protects || cost.held_back_percent > 0),
-            comparison: if pair.protects { comparison } else { None },
+            cost: cost.filter(|cost| pair.is_protecting || cost.held_back_percent > 0),
+            comparison: if pair.is_protecting { comparison } else { None },
         }
     }
 
@@ -265,7 +273,7 @@ impl ApiViewBuilder<'_> {
             size_bytes: volume.map(|volume| volume.size).unwrap_or_default(),
             boot: spec.boot_disk() == Some(disk.volume),
             serial: volume.map_or_else(|| disk.volume.to_string(), |volume| volume.serial()),
-            made_with_vm: volume.is_some_and(|volume| volume.was_made_with(vm)),
+            made_with_vm: volume.is_some_and(|volume| volume.was_created_with(vm)),
             sata: spec.is_sata(disk.volume),
         }
     }
@@ -294,7 +302,7 @@ impl ApiViewBuilder<'_> {
                 let arriving = self.state.vms.get(&vm).is_some_and(|vm| vm.has_switched_over(operation.id));
                 if arriving { "arriving" } else { "moving" }
             }
-            OperationKind::MoveVolume { volume, .. } => {
+            OperationKind::MigrateVolume { volume, .. } => {
                 match self.state.volumes.get(&volume).and_then(Volume::migration_stage) {
                     Some(StorageMigrationStage::Copying) | None => "copying",
                     Some(StorageMigrationStage::Comparing) => "comparing",
@@ -323,9 +331,9 @@ impl ApiViewBuilder<'_> {
             }
             OperationKind::Balance => (api::OperationKind::Balance, String::new(), String::new(), None),
             // The API shows a rebuild as a storage migration with the flag `rebuild`.
-            OperationKind::MoveVolume { from_place, to_place, .. }
-            | OperationKind::Rebuild { from_place, to_place, .. } => {
-                (api::OperationKind::MoveVolume, from_place.clone(), to_place.clone(), None)
+            OperationKind::MigrateVolume { from_location, to_location, .. }
+            | OperationKind::Rebuild { from_location, to_location, .. } => {
+                (api::OperationKind::MoveVolume, from_location.clone(), to_location.clone(), None)
             }
             OperationKind::Drain { node_name, .. } => {
                 (api::OperationKind::Drain, node_name.clone(), String::new(), None)
@@ -343,8 +351,8 @@ impl ApiViewBuilder<'_> {
             Some(OperationResult::Cancelled) => (Some(api::OperationResult::Cancelled), None, None),
             Some(
                 OperationResult::VolumeMoved(_)
-                | OperationResult::Relocated
-                | OperationResult::Emptied
+                | OperationResult::ColdMigrated
+                | OperationResult::Drained
                 | OperationResult::Rebuilt
                 | OperationResult::Balanced,
             ) => (Some(api::OperationResult::Succeeded), None, None),
@@ -354,15 +362,15 @@ impl ApiViewBuilder<'_> {
             id: operation.id.to_string(),
             kind,
             // Despite its name, this field has the volume or the node if the operation is about one.
-            vm: operation.subject().to_owned(),
+            vm: operation.subject_name().to_owned(),
             from,
             to,
             blackout_ms_max: options.map_or(0, |options| options.blackout_ms_max),
             bandwidth: operation.kind.bandwidth(),
-            allow_throttle: options.is_some_and(|options| options.throttle),
+            allow_throttle: options.is_some_and(|options| options.may_throttle),
             phase: self.phase_of(operation).into(),
-            cancel: operation.cancel,
-            started: operation.started,
+            cancel: operation.cancel_requested,
+            started: operation.accepted_at,
             ended: operation.ended.as_ref().map(|(at, _)| *at),
             result,
             code: reason.as_deref().map(|reason| failure_code(kind, reason)),
@@ -373,7 +381,7 @@ impl ApiViewBuilder<'_> {
             left: self.vms_left(operation),
             volumes_left: self.volumes_left(operation),
             rebuild: matches!(operation.kind, OperationKind::Rebuild { .. }),
-            trigger: operation.trigger.clone(),
+            trigger: operation.automatic_reason.clone(),
         }
     }
 
@@ -383,7 +391,7 @@ impl ApiViewBuilder<'_> {
         if operation.ended.is_none() {
             return self.remaining_vms(node);
         }
-        self.state.vms_involving(node).filter(|vm| vm.is_on(node)).map(|vm| vm.spec.name.clone()).collect()
+        self.state.vms_involving(node).filter(|vm| vm.is_located_on(node)).map(|vm| vm.spec.name.clone()).collect()
     }
 
     /// The volumes that a running drain still waits for.
@@ -443,7 +451,7 @@ pub(crate) fn comparison_view(compared: &MemoryVerifyProgress) -> api::MemoryVer
     api::MemoryVerifyProgressView {
         bytes: compared.pages * page,
         of_bytes: compared.total * page,
-        differed_bytes: compared.differed * page,
+        differed_bytes: compared.mismatched_pages * page,
     }
 }
 
@@ -523,21 +531,21 @@ fn report_view(report: &MigrationReport) -> api::MigrationStatsView {
         pause_ms: report.pause_ms,
         total_ms: report.total_ms,
         parts: api::DowntimeBreakdownView {
-            stop_us: report.parts.stop_us,
-            pages_us: report.parts.pages_us,
-            save_us: report.parts.save_us,
-            commit_us: report.parts.commit_us,
-            load_us: report.parts.load_us,
-            resume_us: report.parts.resume_us,
+            stop_us: report.pause_breakdown.stop_us,
+            pages_us: report.pause_breakdown.pages_us,
+            save_us: report.pause_breakdown.save_us,
+            commit_us: report.pause_breakdown.commit_us,
+            load_us: report.pause_breakdown.load_us,
+            resume_us: report.pause_breakdown.resume_us,
         },
         throttle_percent: report.throttle_percent,
-        silence_ms: report.silence_ms,
+        silence_ms: report.network_downtime_ms,
     }
 }
 
 fn stop_cause(cause: &vm::VmStopCause) -> String {
     match cause {
-        vm::VmStopCause::New => "never started".into(),
+        vm::VmStopCause::NeverStarted => "never started".into(),
         vm::VmStopCause::GuestPowerOff => "the guest powered off".into(),
         vm::VmStopCause::Operator => "stopped by a user".into(),
         vm::VmStopCause::DaemonEnded => "its node's daemon exited".into(),

@@ -40,7 +40,7 @@ fn volume_id(state: &ClusterState, id: Option<VolumeId>) -> bool {
 pub(crate) fn operation(state: &ClusterState, operation: &Operation) -> bool {
     match operation.kind {
         OperationKind::Migrate { vm, .. } => vm_id(state, Some(vm)),
-        OperationKind::MoveVolume { volume, .. } | OperationKind::Rebuild { volume, .. } => {
+        OperationKind::MigrateVolume { volume, .. } | OperationKind::Rebuild { volume, .. } => {
             volume_id(state, Some(volume))
         }
         OperationKind::Drain { .. } | OperationKind::Balance => everything(),

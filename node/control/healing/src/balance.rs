@@ -97,7 +97,7 @@ impl Resources {
     /// These amounts as shares of a host. A capacity of zero gives a share of zero.
     fn shares_of(self, node: &Node) -> Self {
         let percent = |amount: u64, capacity: u64| (100 * amount).checked_div(capacity).unwrap_or_default();
-        let cpu_capacity = 1_000 * u64::from(node.facts.processors);
+        let cpu_capacity = 1_000 * u64::from(node.capabilities.processors);
         Self { memory: percent(self.memory, capacity_mib(node)), cpu: percent(self.cpu, cpu_capacity) }
     }
 
@@ -284,8 +284,8 @@ impl<'a> Balancer<'a> {
         };
 
         let volumes = vm.spec.disks.iter().filter_map(|disk| self.state.volumes.get(&disk.volume));
-        let copied =
-            volumes.filter(|volume| volume.set.iter().all(|id| self.state.node_of_replica(volume, *id) != Some(to)));
+        let copied = volumes
+            .filter(|volume| volume.in_sync.iter().all(|id| self.state.node_of_replica(volume, *id) != Some(to)));
         let volume_bytes: u64 = copied.map(|volume| volume.size).sum();
         let memory_bytes = self.demand(vm, to).memory << 20;
         base + (volume_bytes + memory_bytes) / BYTES_PER_POINT
@@ -304,14 +304,14 @@ impl<'a> Balancer<'a> {
     /// True if a user has recently migrated the VM away from `node`, other than by draining it.
     fn undoes_user_migration(&self, vm: &Vm, node: NodeId) -> bool {
         let Some(last) = self.state.last_migration(vm.id) else { return false };
-        let has_left = last.is_done() && matches!(last.kind, OperationKind::Migrate { from, .. } if from == node);
+        let has_left = last.has_succeeded() && matches!(last.kind, OperationKind::Migrate { from, .. } if from == node);
         let is_recent = last.ended.as_ref().is_some_and(|(at, _)| self.seen.now.abs_diff(*at) < CANCELLED_HOLD_MS);
         let is_its_drain = |operation: &Operation| {
             matches!(operation.kind, OperationKind::Drain { node: drained, .. } if drained == node)
-                && operation.index < last.index
-                && operation.ended.as_ref().is_none_or(|(at, _)| *at >= last.started)
+                && operation.accepted_index < last.accepted_index
+                && operation.ended.as_ref().is_none_or(|(at, _)| *at >= last.accepted_at)
         };
-        has_left && is_recent && last.trigger.is_none() && !self.state.operations.values().any(is_its_drain)
+        has_left && is_recent && last.automatic_reason.is_none() && !self.state.operations.values().any(is_its_drain)
     }
 
     /// True if the VM would lose neither its network, nor its protection, nor its spread over racks, and its volumes
@@ -321,7 +321,7 @@ impl<'a> Balancer<'a> {
             && !self.avoided.contains(&to.id)
             && !self.refused.contains(&(vm.id, to.id))
             && to.lost_uplink_of(&vm.spec).is_none()
-            && (!vm.has_synced_secondary() || self.state.stays_protected(vm, to.id))
+            && (!vm.has_synced_secondary() || self.state.can_migrate_protected(vm, to.id))
             && self.scheduler.rack_conflicts(vm.into(), to) <= rack_conflicts_max
             && (self.mode == BalanceMode::Requested || !is_backing_off(self.state, self.seen, vm))
             && self.placer.copies_for_migration(vm, to.id).is_some()
@@ -422,7 +422,7 @@ mod tests {
     fn vm_is_not_sent_back_to_the_host_that_a_user_took_it_from() {
         let (mut cluster, vms) = with_vms(2, &[2; 3]);
         for vm in vms {
-            cluster.record_migration(vm, 1, None, OperationResult::Relocated);
+            cluster.record_migration(vm, 1, None, OperationResult::ColdMigrated);
         }
         assert_eq!(balance(&mut cluster, &CpuLoad::default(), BalanceMode::Auto), []);
 
@@ -443,7 +443,7 @@ mod tests {
     fn incompatible_and_cut_off_hosts_get_nothing() {
         let (mut cluster, _) = with_vms(3, &[1; 6]);
         for (id, vendor) in [(1, "GenuineIntel"), (2, "AuthenticAMD")] {
-            let facts = &mut cluster.state.nodes.get_mut(&node(id)).unwrap().facts;
+            let facts = &mut cluster.state.nodes.get_mut(&node(id)).unwrap().capabilities;
             *facts = facts.clone().with_cpu(vendor, "6-85-7", &[]);
         }
         cluster.state.nodes.get_mut(&node(3)).unwrap().lost_uplinks = ["br0".into()].into();

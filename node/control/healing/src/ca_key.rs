@@ -11,21 +11,21 @@ use pollux_state::{
 #[must_use]
 pub fn next_copy(state: &ClusterState, now: UnixMs) -> Option<(NodeId, NodeId)> {
     let delay_ms = state.settings.rebuild_after_ms()?;
-    let availability = &state.availability;
+    let availability = &state.recorded_availability;
     let is_lost =
         |node: &Node| availability.down_since.get(&node.id).is_some_and(|at| now.saturating_sub(*at) >= delay_ms);
     let is_up = |node: &Node| !availability.down.contains(&node.id) && node.incarnation != Incarnation::default();
 
     // A copy is needed if exactly one holder is left, and possible if that one is up.
-    let mut holders = state.hosts().filter(|node| node.authority && !is_lost(node));
+    let mut holders = state.hosts().filter(|node| node.holds_ca_key && !is_lost(node));
     let holder = holders.next()?;
     if holders.next().is_some() || !is_up(holder) {
         return None;
     }
 
-    let candidates = state.hosts().filter(|node| is_up(node) && !node.authority && node.drain.is_none());
+    let candidates = state.hosts().filter(|node| is_up(node) && !node.holds_ca_key && node.drain.is_none());
     let to = candidates.min_by_key(|node| (node.shares_rack_with(holder), node.id))?;
-    if state.suspension(&availability.down, now).is_some() {
+    if state.healing_suspension(&availability.down, now).is_some() {
         return None;
     }
     Some((holder.id, to.id))

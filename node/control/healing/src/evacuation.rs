@@ -54,7 +54,7 @@ pub enum EvacuationCause {
 #[must_use]
 pub fn plan(state: &ClusterState, seen: &Observations, failed_logs: &BTreeSet<NodeId>) -> Vec<Evacuation> {
     let down = seen.down();
-    if state.suspension(&down, seen.now).is_some() {
+    if state.healing_suspension(&down, seen.now).is_some() {
         return Vec::new();
     }
 
@@ -92,7 +92,7 @@ fn suspect_hosts(state: &ClusterState, failed_logs: &BTreeSet<NodeId>) -> BTreeS
         }
     }
     for volume in state.degraded_volumes() {
-        let failed = volume.replicas.iter().filter(|(_, replica)| replica.failed.is_some());
+        let failed = volume.replicas.iter().filter(|(_, replica)| replica.failure.is_some());
         hosts.extend(failed.filter_map(|(id, _)| state.node_of_replica(volume, *id)));
     }
     hosts
@@ -101,7 +101,9 @@ fn suspect_hosts(state: &ClusterState, failed_logs: &BTreeSet<NodeId>) -> BTreeS
 /// The host of a VM that is running, and neither stopping nor changing hosts.
 fn settled_host<'a>(state: &'a ClusterState, vm: &Vm) -> Option<&'a Node> {
     let VmOwnershipPhase::Running { owner } = vm.display_phase() else { return None };
-    let is_settled = vm.effective_desired() == DesiredVmState::Running && vm.taken.is_none() && state.is_current(owner);
+    let is_settled = vm.effective_desired() == DesiredVmState::Running
+        && vm.takeover.is_none()
+        && state.is_current_incarnation(owner);
     if is_settled { state.nodes.get(&owner.node) } else { None }
 }
 
@@ -135,7 +137,7 @@ fn was_rebuilt_elsewhere(state: &ClusterState, vm: &Vm, volume: &Volume, host: N
     state.operations.values().any(|operation| {
         let OperationKind::Rebuild { volume: rebuilt, from_node, .. } = operation.kind else { return false };
         let Some((ended_at, result)) = &operation.ended else { return false };
-        rebuilt == volume.id && from_node == Some(host) && result.is_done() && *ended_at >= vm.since
+        rebuilt == volume.id && from_node == Some(host) && result.is_success() && *ended_at >= vm.phase_changed_at
     })
 }
 
@@ -143,7 +145,7 @@ fn was_rebuilt_elsewhere(state: &ClusterState, vm: &Vm, volume: &Volume, host: N
 fn has_failed_without_rebuild(state: &ClusterState, seen: &Observations, volume: &Volume, host: NodeId) -> bool {
     let delay_ms = state.settings.rebuild_after_ms().unwrap_or(REBUILD_AFTER_MS_DEFAULT);
     let has_failed = volume.replicas.iter().any(|(id, replica)| {
-        replica.failed.is_some()
+        replica.failure.is_some()
             && state.node_of_replica(volume, *id) == Some(host)
             && replica.degraded_since.is_some_and(|since| seen.now.saturating_sub(since) >= 2 * delay_ms)
     });
@@ -160,7 +162,7 @@ fn is_improvement(state: &ClusterState, vm: &Vm, host: &Node, to: NodeId, cause:
         return false;
     }
 
-    let keeps_protection = !vm.has_synced_secondary() || state.stays_protected(vm, to);
+    let keeps_protection = !vm.has_synced_secondary() || state.can_migrate_protected(vm, to);
     match cause {
         EvacuationCause::Uplink(bridge) => !is_cut_off(target, bridge),
         EvacuationCause::Log => keeps_protection,
@@ -180,7 +182,9 @@ fn failed_migrations(state: &ClusterState, vm: &Vm, node: NodeId) -> usize {
 
 /// True if an automatic migration of the VM failed just now, or a user has cancelled one.
 pub(crate) fn is_backing_off(state: &ClusterState, seen: &Observations, vm: &Vm) -> bool {
-    let Some(last) = state.last_migration(vm.id).filter(|migration| migration.trigger.is_some()) else { return false };
+    let Some(last) = state.last_migration(vm.id).filter(|migration| migration.automatic_reason.is_some()) else {
+        return false;
+    };
     match &last.ended {
         Some((at, OperationResult::Cancelled)) => seen.now.abs_diff(*at) < CANCELLED_HOLD_MS,
         Some((at, OperationResult::Failed { .. })) => seen.now.abs_diff(*at) < RETRY_MS,
@@ -219,7 +223,7 @@ mod tests {
         lose_uplink(&mut cluster, 3);
         assert_eq!(targets(&cluster), [(cause, [].into())]);
 
-        cluster.state.healing.paused_until = cluster.seen.now + 1;
+        cluster.state.ha_overrides.paused_until = cluster.seen.now + 1;
         assert_eq!(targets(&cluster), []);
     }
 

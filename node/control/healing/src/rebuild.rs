@@ -110,8 +110,11 @@ impl<'a> RebuildPlanner<'a> {
         if defect == Some(PlannerDefect::NoFailureMemory) {
             placer.failures = CopyFailures::default();
         }
-        let suspension =
-            if defect == Some(PlannerDefect::NoSuspension) { None } else { state.suspension(&seen.down(), seen.now) };
+        let suspension = if defect == Some(PlannerDefect::NoSuspension) {
+            None
+        } else {
+            state.healing_suspension(&seen.down(), seen.now)
+        };
 
         Self {
             state,
@@ -153,7 +156,7 @@ impl<'a> RebuildPlanner<'a> {
                 self.supervise(volume, *rebuild);
                 continue;
             }
-            if let Some(moving) = volume.moving
+            if let Some(moving) = volume.migration
                 && self.is_automatic(moving.op)
             {
                 self.count_copy(volume, moving.to);
@@ -171,8 +174,8 @@ impl<'a> RebuildPlanner<'a> {
     /// priority.
     fn sort_by_urgency(&self, needs: &mut [(&Volume, Need)]) {
         needs.sort_by_cached_key(|(volume, need)| {
-            let vm = volume.user.and_then(|vm| self.state.vms.get(&vm));
-            let copies = volume.set.iter().filter(|id| self.losses.is_usable(volume, **id)).count();
+            let vm = volume.attached_vm.and_then(|vm| self.state.vms.get(&vm));
+            let copies = volume.in_sync.iter().filter(|id| self.losses.is_usable(volume, **id)).count();
             // The volumes of one VM follow each other, so that the VM regains its protection as early as possible.
             let vm_order = vm.map(|vm| (vm.spec.priority, vm.id));
             (need.is_migration, copies, vm.is_none(), vm_order, volume.id)
@@ -181,7 +184,7 @@ impl<'a> RebuildPlanner<'a> {
 
     /// Gives a rebuild up if it has become unnecessary, or cannot finish.
     fn supervise(&mut self, volume: &Volume, Rebuild { op, from, to, .. }: Rebuild) {
-        let is_back = |replica| volume.set.contains(&replica) && self.losses.is_usable(volume, replica);
+        let is_back = |replica| volume.in_sync.contains(&replica) && self.losses.is_usable(volume, replica);
         let reason = match from {
             Some(from) if is_back(from) => {
                 Some(format!("the replica in {} is back", self.state.replica_location(volume, from)))
@@ -210,12 +213,13 @@ impl<'a> RebuildPlanner<'a> {
 
     fn is_automatic(&self, op: OpId) -> bool {
         let Some(operation) = self.state.operations.get(&op) else { return false };
-        operation.trigger.is_some() && matches!(operation.kind, OperationKind::MoveVolume { .. })
+        operation.automatic_reason.is_some() && matches!(operation.kind, OperationKind::MigrateVolume { .. })
     }
 
     /// The work that is due for a volume. Snapshots are not rebuilt: their copies would share no space.
     fn need(&self, volume: &Volume) -> Result<Option<Need>, RebuildWait> {
-        let is_migrating = |id: &ReplicaId| volume.moving.is_some_and(|moving| moving.from == *id || moving.to == *id);
+        let is_migrating =
+            |id: &ReplicaId| volume.migration.is_some_and(|moving| moving.from == *id || moving.to == *id);
         let replicas = || volume.replicas.keys().copied().filter(|id| !is_migrating(id));
 
         if let Some((from, node)) = replicas().find_map(|id| Some((id, self.draining_node(volume, id)?))) {
@@ -223,13 +227,13 @@ impl<'a> RebuildPlanner<'a> {
             let why = format!("{node} is being drained");
             return Ok(Some(Need { from: Some(from), is_migration, is_requested: true, to: None, why }));
         }
-        if volume.snapshot.is_some() || volume.incomplete {
+        if volume.snapshot.is_some() || volume.import_incomplete {
             return Ok(None);
         }
 
         // The loss that is due first is handled first.
         let losses = replicas().filter_map(|id| Some((Some(id), self.losses.loss(volume, id)?)));
-        let missing = if volume.missing_replicas > 0 { Some((None, ReplicaLoss::missing())) } else { None };
+        let missing = if volume.missing_replica_count > 0 { Some((None, ReplicaLoss::missing())) } else { None };
         let first_due = losses.chain(missing).min_by_key(|(_, loss)| loss.due_in_ms);
         let Some((from, ReplicaLoss { why, due_in_ms })) = first_due else {
             return Ok(self.follow_evacuated_vm(volume));
@@ -251,25 +255,25 @@ impl<'a> RebuildPlanner<'a> {
         // Replicas follow only while rebuilds are on.
         state.settings.rebuild_after_ms()?;
 
-        let vm = state.vms.get(&volume.user?)?;
+        let vm = state.vms.get(&volume.attached_vm?)?;
         let host = state.nodes.get(&vm.phase.owner()?.node)?;
         let node_of = |id: &ReplicaId| state.nodes.get(&state.node_of_replica(volume, *id)?);
         let is_on_host = |id: &ReplicaId| node_of(id).is_some_and(|node| node.id == host.id);
-        if volume.moving.is_some() || volume.replicas.keys().any(is_on_host) {
+        if volume.migration.is_some() || volume.replicas.keys().any(is_on_host) {
             return None;
         }
 
         let last = state.last_migration(vm.id)?;
         let OperationKind::Migrate { from: left, to, .. } = last.kind else { return None };
-        let is_done = last.ended.as_ref().is_some_and(|(_, result)| result.is_done());
-        let was_evacuated_here = last.trigger.is_some() && is_done && to == host.id;
-        let user_has_placed_since = volume.placed_by_user.is_some_and(|index| index > last.index);
+        let is_done = last.ended.as_ref().is_some_and(|(_, result)| result.is_success());
+        let was_evacuated_here = last.automatic_reason.is_some() && is_done && to == host.id;
+        let user_has_placed_since = volume.user_placement_index.is_some_and(|index| index > last.accepted_index);
         if !was_evacuated_here || user_has_placed_since {
             return None;
         }
 
         // A replica from the host's own rack moves first, so that the volume stays in as many racks.
-        let nodes = volume.set.iter().filter_map(|id| Some((*id, node_of(id)?)));
+        let nodes = volume.in_sync.iter().filter_map(|id| Some((*id, node_of(id)?)));
         let (from, node) = nodes.min_by_key(|(_, node)| (!node.shares_rack_with(host), node.id != left))?;
         // The secondary keeps its replica.
         if vm.has_copy_on(node.id) {
@@ -285,13 +289,13 @@ impl<'a> RebuildPlanner<'a> {
         let state = self.state;
         let node = state.nodes.get(&state.node_of_replica(volume, replica)?)?;
         let drain = node.drain.as_ref()?;
-        if !drain.spec.replicas || state.operations.get(&drain.op)?.ended.is_some() {
+        if !drain.spec.evacuates_replicas || state.operations.get(&drain.op)?.ended.is_some() {
             return None;
         }
 
         // A VM that leaves takes its replicas along, and so does a secondary.
-        let vm = volume.user.and_then(|vm| state.vms.get(&vm));
-        if vm.is_some_and(|vm| vm.is_on(node.id) || vm.has_copy_on(node.id)) {
+        let vm = volume.attached_vm.and_then(|vm| state.vms.get(&vm));
+        if vm.is_some_and(|vm| vm.is_located_on(node.id) || vm.has_copy_on(node.id)) {
             return None;
         }
         Some(&node.name)
@@ -312,7 +316,7 @@ impl<'a> RebuildPlanner<'a> {
 
         // A storage migration in progress has an extra replica, so its end makes room for another.
         let has_most_replicas = volume.replicas.len() >= REPLICAS_MAX;
-        if volume.moving.is_some() && (need.is_migration || has_most_replicas) {
+        if volume.migration.is_some() && (need.is_migration || has_most_replicas) {
             return Err(RebuildWait::Queued);
         }
         if has_most_replicas {
@@ -349,13 +353,13 @@ impl<'a> RebuildPlanner<'a> {
         *self.sending.entry(sender).or_default() += 1;
         *self.receiving.entry(pool.node).or_default() += 1;
 
-        let version = volume.version;
+        let version = volume.set_version;
         Ok(match need.from {
-            Some(from) if need.is_migration => VolumeCommand::BeginVolumeMove {
+            Some(from) if need.is_migration => VolumeCommand::BeginStorageMigration {
                 volume: volume.id,
                 from,
                 pool: pool.id,
-                keep_ms: 0,
+                retention_ms: 0,
                 version,
                 bandwidth: None,
             },
@@ -373,12 +377,12 @@ impl<'a> RebuildPlanner<'a> {
         if volume.pending_replicas().next().is_some() {
             return Err(RebuildBlocker::NotCreated);
         }
-        if !volume.set.iter().any(is_source) {
+        if !volume.in_sync.iter().any(is_source) {
             return Err(RebuildBlocker::NoSource);
         }
 
         if let Some(writer) = state.writer(volume)
-            && !state.is_unattended(volume)
+            && !state.has_replaceable_writer(volume)
         {
             if self.seen.down_for_ms(writer.node).is_some() {
                 return Err(RebuildBlocker::WriterDown(state.node_name(writer.node)));
@@ -386,7 +390,7 @@ impl<'a> RebuildPlanner<'a> {
             return Ok(writer.node);
         }
 
-        let vm = volume.user.and_then(|vm| state.vms.get(&vm));
+        let vm = volume.attached_vm.and_then(|vm| state.vms.get(&vm));
         if vm.is_some_and(|vm| vm.desired == DesiredVmState::Running || vm.phase.owner().is_some()) {
             return Err(RebuildBlocker::VmStarting);
         }
@@ -403,25 +407,25 @@ impl<'a> RebuildPlanner<'a> {
     /// it.
     fn check_backoff(&self, volume: &Volume, retry_ms: u64) -> Result<(), RebuildWait> {
         let copies_volume = |operation: &&Operation| {
-            let (OperationKind::Rebuild { volume: id, .. } | OperationKind::MoveVolume { volume: id, .. }) =
+            let (OperationKind::Rebuild { volume: id, .. } | OperationKind::MigrateVolume { volume: id, .. }) =
                 operation.kind
             else {
                 return false;
             };
-            operation.trigger.is_some() && id == volume.id
+            operation.automatic_reason.is_some() && id == volume.id
         };
         let copies = self.state.operations.values().filter(copies_volume);
-        let Some(last) = copies.max_by_key(|operation| operation.index) else { return Ok(()) };
+        let Some(last) = copies.max_by_key(|operation| operation.accepted_index) else { return Ok(()) };
 
         let (ended, hold_ms) = match &last.ended {
-            Some((at, _)) if last.cancel => (at, CANCELLED_HOLD_MS),
+            Some((at, _)) if last.cancel_requested => (at, CANCELLED_HOLD_MS),
             Some((at, OperationResult::Failed { .. })) => (at, retry_ms),
             _ => return Ok(()),
         };
         // A clock that was ahead must not make the wait longer.
         match hold_ms.saturating_sub(self.seen.now.abs_diff(*ended)) {
             0 => Ok(()),
-            left_ms => Err(RebuildWait::Backoff { cancelled: last.cancel, left_ms }),
+            left_ms => Err(RebuildWait::Backoff { cancelled: last.cancel_requested, left_ms }),
         }
     }
 }

@@ -92,7 +92,8 @@ impl<'a> ReplicaPlacer<'a> {
     /// A placer for this state.
     #[must_use]
     pub fn new(state: &'a ClusterState, seen: &'a Observations) -> Self {
-        let with_snapshots = state.volumes.values().filter_map(|volume| Some(volume.snapshot.as_ref()?.of)).collect();
+        let with_snapshots =
+            state.volumes.values().filter_map(|volume| Some(volume.snapshot.as_ref()?.source_volume)).collect();
         let mut reserved = BTreeMap::<_, u64>::new();
         let mut provisioned = BTreeMap::<_, u64>::new();
         for volume in state.volumes.values() {
@@ -100,7 +101,7 @@ impl<'a> ReplicaPlacer<'a> {
                 if volume.snapshot.is_none() {
                     *provisioned.entry(replica.pool).or_default() += volume.size;
                 }
-                if replica.filling {
+                if replica.is_filling {
                     let written = occupied(seen, replica.pool, *id).unwrap_or_default();
                     *reserved.entry(replica.pool).or_default() += data_bytes(seen, volume).saturating_sub(written);
                 }
@@ -172,9 +173,9 @@ impl<'a> ReplicaPlacer<'a> {
 
     fn context<'b>(&'b self, volume: &'b Volume, from: Option<ReplicaId>) -> PlacementContext<'b> {
         let state = self.state;
-        let vm = volume.user.and_then(|vm| state.vms.get(&vm));
+        let vm = volume.attached_vm.and_then(|vm| state.vms.get(&vm));
         let other_disks = vm.iter().flat_map(|vm| &vm.spec.disks).filter(|disk| disk.volume != volume.id);
-        let model_replica = volume.replicas.get(&from.unwrap_or(volume.authority));
+        let model_replica = volume.replicas.get(&from.unwrap_or(volume.authoritative_replica));
         PlacementContext {
             volume,
             vm,
@@ -207,7 +208,7 @@ impl<'a> ReplicaPlacer<'a> {
             lacks_space_for_siblings: !self.has_space(pool.id, space, all_bytes),
             shares_rack_with_replica: replica_nodes.iter().any(|other| other.shares_rack_with(node)),
             has_other_name: model.is_some_and(|model| model.name != pool.name),
-            is_remote_to_vm: !vm.is_some_and(|vm| vm.is_on(node.id)),
+            is_remote_to_vm: !vm.is_some_and(|vm| vm.is_located_on(node.id)),
             is_busy,
             provisioned_ppm: u128::from(provisioned) * 1_000_000 / u128::from(space.size.max(1)),
         }
@@ -247,7 +248,7 @@ impl<'a> ReplicaPlacer<'a> {
         if let [only] = pools[..] {
             return Some(only.id);
         }
-        let of_authority = || self.state.pools.get(&volume.replicas.get(&volume.authority)?.pool);
+        let of_authority = || self.state.pools.get(&volume.replicas.get(&volume.authoritative_replica)?.pool);
         let source = self.pools_of(volume, None).find(|pool| pool.node == from).or_else(of_authority)?;
         pools.iter().find(|pool| pool.name == source.name).map(|pool| pool.id)
     }
@@ -300,6 +301,6 @@ fn occupied(seen: &Observations, pool: PoolId, replica: ReplicaId) -> Option<u64
 
 /// The bytes that a copy of `volume` takes; its full size if no in-sync replica was measured.
 fn data_bytes(seen: &Observations, volume: &Volume) -> u64 {
-    let measured = volume.set.iter().filter_map(|id| occupied(seen, volume.replicas.get(id)?.pool, *id));
+    let measured = volume.in_sync.iter().filter_map(|id| occupied(seen, volume.replicas.get(id)?.pool, *id));
     measured.max().unwrap_or(volume.size)
 }

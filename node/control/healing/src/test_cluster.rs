@@ -38,7 +38,7 @@ impl TestCluster {
             let address = ([192, 0, 2, number], 7700).into();
             let key = [number; 32];
             if id == 1 {
-                cluster.apply(Command::Found { cluster: ClusterId([1; 16]), name, address, key });
+                cluster.apply(Command::Bootstrap { cluster: ClusterId([1; 16]), name, address, key });
             } else {
                 cluster.apply(Command::AddToken {
                     secret_hash: key,
@@ -52,7 +52,11 @@ impl TestCluster {
                 HostCapabilities { qemu: "10.0.2".into(), memory_mib: 16 << 10, processors: 4, ..Default::default() };
             cluster.apply_by(
                 node(id),
-                Command::StartIncarnation { after: Incarnation(0), address, facts: facts.with_level(LEVEL) },
+                Command::StartIncarnation {
+                    previous_incarnation: Incarnation(0),
+                    address,
+                    capabilities: facts.with_level(LEVEL),
+                },
             );
             cluster.apply_by(node(id), Command::AddPool { name: "fast".into(), path: "/srv/fast".into() });
             cluster.set_health(id, LivenessVerdict::Alive, 0);
@@ -83,10 +87,10 @@ impl TestCluster {
     }
 
     #[track_caller]
-    fn propose(&mut self, by: NodeId, trigger: Option<&str>, command: Command) -> ApplyOutcome {
+    fn propose(&mut self, proposer: NodeId, automatic_reason: Option<&str>, command: Command) -> ApplyOutcome {
         let id = self.next_id();
-        let trigger = trigger.map(Into::into);
-        let proposal = Proposal { id, by, at: self.seen.now, user: None, scope: None, trigger, command };
+        let automatic_reason = automatic_reason.map(Into::into);
+        let proposal = Proposal { id, proposer, at: self.seen.now, user: None, scope: None, automatic_reason, command };
         self.state.apply(self.entries, &proposal).outcome.into_result().unwrap()
     }
 
@@ -100,7 +104,7 @@ impl TestCluster {
     pub(crate) fn kill(&mut self, id: u64, silent_ms: u64) {
         self.set_health(id, LivenessVerdict::Down, silent_ms);
         self.seen.pools.remove(&PoolId(id));
-        self.apply(Command::Observed { what: NodeOrQuorumChange::Down(node(id)) });
+        self.apply(Command::RecordAvailability { what: NodeOrQuorumChange::Down(node(id)) });
     }
 
     pub(crate) fn set_racks(&mut self, racks: &[&str]) {
@@ -132,7 +136,7 @@ impl TestCluster {
         let disks = volumes.iter().copied().map(AttachedDisk::data).collect();
         let name = format!("vm{}", self.entries);
         let spec = VmSpec { name, memory_mib: 2_048, nics: [nic].into(), disks, ..pollux_fixtures::state::spec() };
-        let ApplyOutcome::Created(vm) =
+        let ApplyOutcome::VmCreated(vm) =
             self.apply(Command::CreateVm { spec, home: node(on), desired: DesiredVmState::Running })
         else {
             panic!("no VM")
@@ -157,10 +161,15 @@ impl TestCluster {
             from: self.state.vms[&vm].location(),
             to: node(to),
             generation: self.state.vms[&vm].generation,
-            options: MigrationOptions { blackout_ms_max: 100, bandwidth: None, throttle: false, warm: false },
+            options: MigrationOptions {
+                blackout_ms_max: 100,
+                bandwidth: None,
+                may_throttle: false,
+                pause_throughout: false,
+            },
             cold: false,
         };
-        if result.is_done() {
+        if result.is_success() {
             self.relocate(vm, node(to));
         }
 
@@ -169,12 +178,12 @@ impl TestCluster {
         let operation = Operation {
             id,
             kind,
-            cancel: false,
-            index: self.entries,
-            started: now,
-            begun: Some(now),
+            cancel_requested: false,
+            accepted_index: self.entries,
+            accepted_at: now,
+            dequeued_at: Some(now),
             ended: Some((now, result)),
-            trigger: trigger.map(Into::into),
+            automatic_reason: trigger.map(Into::into),
         };
         self.state.operations.insert(id, operation);
     }
@@ -184,7 +193,7 @@ impl TestCluster {
         let record = &self.state.volumes[&volume];
         let writer = self.state.writer(record).unwrap().node;
         let generation = record.generation;
-        let version = record.version;
+        let version = record.set_version;
         let replica = self.replica(volume, on);
         self.apply_by(
             writer,
@@ -197,7 +206,7 @@ impl TestCluster {
         let mut started = Vec::new();
         for (step, _) in rebuild::plan(&self.state, &self.seen).steps {
             if let VolumeCommand::BeginRebuild { volume, pool, .. }
-            | VolumeCommand::BeginVolumeMove { volume, pool, .. } = step
+            | VolumeCommand::BeginStorageMigration { volume, pool, .. } = step
             {
                 started.push((volume, pool.0));
             }
@@ -214,7 +223,7 @@ impl TestCluster {
             let record = &self.state.volumes[&rebuild.volume];
             let writer = self.state.writer(record).unwrap().node;
             let generation = record.generation;
-            let version = record.version;
+            let version = record.set_version;
             self.apply_by(
                 self.state.node_of_replica(record, replica).unwrap(),
                 VolumeCommand::ReplicaMade { volume, replica },

@@ -40,7 +40,7 @@ impl PeerUplinks {
         let is_on_most = |bridge: &&String| {
             let with_uplink = others().filter(|node| node.uplinked_bridges.contains(*bridge));
             let lacks_uplink =
-                |node: &&Node| node.facts.bridges.contains(*bridge) && !node.uplinked_bridges.contains(*bridge);
+                |node: &&Node| node.capabilities.bridges.contains(*bridge) && !node.uplinked_bridges.contains(*bridge);
             with_uplink.count() > others().filter(lacks_uplink).count()
         };
         let on_most = names.iter().copied().filter(is_on_most).cloned().collect();

@@ -40,7 +40,7 @@ fn unrecorded_change(state: &ClusterState, seen: &NodeHealth) -> Option<NodeOrQu
         return None;
     }
 
-    let is_recorded_down = state.availability.down.contains(&seen.node);
+    let is_recorded_down = state.recorded_availability.down.contains(&seen.node);
     match seen.verdict {
         LivenessVerdict::Down if !is_recorded_down => Some(NodeOrQuorumChange::Down(seen.node)),
         // A new leader considers every node alive before its first heartbeat.
@@ -82,7 +82,8 @@ pub(crate) async fn watch_quorum(daemon: &dyn LeaderContext) {
 async fn report(daemon: &dyn LeaderContext, what: NodeOrQuorumChange) {
     let level = daemon.consensus().watch().borrow().state.level;
     if level >= AVAILABILITY_SINCE
-        && let Err(error) = daemon.consensus().propose(daemon.proposal(Command::Observed { what }), TIMEOUT).await
+        && let Err(error) =
+            daemon.consensus().propose(daemon.proposal(Command::RecordAvailability { what }), TIMEOUT).await
     {
         tracing::debug!(?what, %error, "cannot record an event");
     }

@@ -42,13 +42,13 @@ pub(crate) async fn run(daemon: &dyn LeaderContext) {
     loop {
         let state = next_state_as_leader(daemon, &mut applied, POLL_INTERVAL).await;
         // Followers keep track too, since the host that failed may be the leader.
-        let down = daemon.consensus().watch().borrow().state.availability.down.clone();
+        let down = daemon.consensus().watch().borrow().state.recorded_availability.down.clone();
         last_down.extend(down.into_iter().map(|node| (node, Instant::now())));
         last_down.retain(|_, at| at.elapsed() < SETTLE_TIME);
 
         let Some(state) = state else { continue };
         let unsettled = last_down.keys().copied().collect();
-        if let Some(operation) = state.balancing() {
+        if let Some(operation) = state.active_balancing() {
             current = advance(daemon, &state, operation, current, unsettled).await;
         } else if !state.settings.auto_balance {
             last_check = None;
@@ -68,7 +68,7 @@ async fn start_if_worthwhile(daemon: &dyn LeaderContext, state: &ClusterState, u
     // Repairs and users' operations come first.
     let is_quiet =
         state.operations.values().all(|operation| operation.ended.is_some() && !is_recent_balancing(operation));
-    if !is_quiet || state.suspension(&seen.down(), seen.now).is_some() {
+    if !is_quiet || state.healing_suspension(&seen.down(), seen.now).is_some() {
         return;
     }
 
@@ -106,18 +106,18 @@ async fn advance(
         _ => BalanceRun { op: operation.id, load: daemon.cpu_load(state, &seen).await, refused: BTreeSet::new() },
     };
 
-    let is_automatic = operation.trigger.is_some();
+    let is_automatic = operation.automatic_reason.is_some();
     let mode = if is_automatic { BalanceMode::Auto } else { BalanceMode::Requested };
     let mut balancer = Balancer::new(state, &seen, &run.load, mode);
     // No VM migrates twice in one operation.
-    let since_start = vm_migrations(state).filter(|(migration, _)| migration.index > operation.index);
+    let since_start = vm_migrations(state).filter(|(migration, _)| migration.accepted_index > operation.accepted_index);
     balancer.pinned = since_start.map(|(_, vm)| vm).collect();
     balancer.avoided = if is_automatic { unsettled } else { BTreeSet::new() };
     balancer.refused = run.refused.clone();
 
     // An automatic operation starts nothing more once it is turned off or suspended, and ends with its last migration.
     let is_stopped =
-        is_automatic && (!state.settings.auto_balance || state.suspension(&seen.down(), seen.now).is_some());
+        is_automatic && (!state.settings.auto_balance || state.healing_suspension(&seen.down(), seen.now).is_some());
     let steps: Vec<BalanceStep> = if is_stopped { Vec::new() } else { balancer.take(slots).collect() };
 
     if steps.is_empty() && running == 0 {

@@ -49,7 +49,7 @@ pub(crate) async fn run(daemon: &dyn LeaderContext) {
             continue;
         }
 
-        let command = Command::ResumeVms { after: shutdown.id, priority: next_priority(&shutdown.phase) };
+        let command = Command::ResumeVms { expected_phase_id: shutdown.id, priority: next_priority(&shutdown.phase) };
         if let Err(error) = daemon.change(command).await {
             tracing::info!(%error, "cannot start the VMs after the shutdown yet");
         }

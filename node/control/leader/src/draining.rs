@@ -84,7 +84,7 @@ fn is_draining(node: &Node, now: UnixMs) -> bool {
 
 /// Records in the log that the node's drain has passed its deadline.
 async fn commit_timeout(daemon: &dyn LeaderContext, node: &Node) {
-    let request = DrainSpec { over: node.drain.as_ref().map(|drain| drain.op), ..DrainSpec::default() };
+    let request = DrainSpec { timed_out_op: node.drain.as_ref().map(|drain| drain.op), ..DrainSpec::default() };
     if let Err(error) = daemon.change(Command::DrainNode { node: node.id, drain: Some(request) }).await {
         tracing::info!(node = node.name, %error, "could not commit the drain's timeout yet");
     }
@@ -120,7 +120,7 @@ pub async fn evacuate(daemon: &dyn LeaderContext) {
 
 /// The VMs that have to leave a node that is being drained, in the order in which they do.
 fn vms_to_evacuate(state: &ClusterState, node: NodeId) -> Vec<&Vm> {
-    by_priority(state.vms_blocking_drain(node).filter(|vm| vm.is_on(node)))
+    by_priority(state.vms_blocking_drain(node).filter(|vm| vm.is_located_on(node)))
 }
 
 /// Takes the next steps for one node and the VMs that are to leave it.
@@ -174,7 +174,7 @@ async fn drain_step(
 }
 
 fn is_migrating(state: &ClusterState, vm: &Vm) -> bool {
-    matches!(vm.display_phase(), VmOwnershipPhase::Moving { .. }) || state.queued_migration(vm.id).is_some()
+    matches!(vm.display_phase(), VmOwnershipPhase::Migrating { .. }) || state.queued_migration(vm.id).is_some()
 }
 
 /// The reason why the last migration of `vm` did not succeed.

@@ -58,7 +58,7 @@ impl FormerLockstepPeers {
         }
         let lost = nodes.iter().copied().find(|node| *node != owner)?;
 
-        let is_needed = vm.pair.as_ref().is_none_or(|pair| !pair.protects && pair.secondary.node != lost);
+        let is_needed = vm.pair.as_ref().is_none_or(|pair| !pair.is_protecting && pair.secondary.node != lost);
         if is_needed && state.level >= RETAINED_MEMORY_SINCE { Some(lost) } else { None }
     }
 

@@ -81,7 +81,7 @@ pub(crate) async fn run(daemon: &dyn LeaderContext) {
         };
         let lost = by_priority(state.vms.values().filter(needs_restart));
 
-        let halt = if lost.is_empty() { None } else { state.suspension(&down, daemon.now()) };
+        let halt = if lost.is_empty() { None } else { state.healing_suspension(&down, daemon.now()) };
         // Each suspension is logged once.
         if halt != suspended
             && let Some(halt) = halt
@@ -133,8 +133,8 @@ fn needs_new_host(vm: &Vm, down: &BTreeSet<NodeId>, tried: &FailedNodes) -> bool
         VmOwnershipPhase::Stopped { .. } => down.contains(&vm.home),
         // Without a lease, nobody knows when an unresponsive owner has stopped acting (safety rule 6).
         VmOwnershipPhase::Running { owner }
-        | VmOwnershipPhase::Moving { from: owner, .. }
-        | VmOwnershipPhase::Arriving { to: owner, .. } => vm.leased && down.contains(&owner.node),
+        | VmOwnershipPhase::Migrating { from: owner, .. }
+        | VmOwnershipPhase::SwitchedOver { to: owner, .. } => vm.committed_to_lease && down.contains(&owner.node),
     }
 }
 
@@ -285,10 +285,10 @@ async fn propose_restart(round: &HaRestartPollContext<'_>, vm: &Vm, to: NodeId) 
     );
 
     let last_seen = vm.phase.owner().and_then(|owner| last_contact.get(&owner.node));
-    let noticed_ms = last_seen.map_or(0, |at| u32::try_from(at.elapsed().as_millis()).unwrap_or(u32::MAX));
-    let silence = MeasuredHaRestartDelays { noticed_ms, ..MeasuredHaRestartDelays::default() };
+    let detection_ms = last_seen.map_or(0, |at| u32::try_from(at.elapsed().as_millis()).unwrap_or(u32::MAX));
+    let delays = MeasuredHaRestartDelays { detection_ms, ..MeasuredHaRestartDelays::default() };
 
-    let command = VmCommand::Restart { vm: vm.id, expect: vm.generation, to, term: 0, silence }.into();
+    let command = VmCommand::RestartElsewhere { vm: vm.id, expect: vm.generation, to, term: 0, delays }.into();
     let proposed = daemon.consensus().propose(daemon.proposal(command), RESTART_TIMEOUT).await;
     let why = match proposed.map(|applied| applied.outcome.into_result()) {
         Ok(Ok(_)) => return true,

@@ -199,7 +199,7 @@ async fn observe(daemon: &dyn LeaderContext) -> Option<Observations> {
 /// Proposes a command on the cluster's own initiative, and waits until this node has applied it.
 async fn propose_because(daemon: &dyn LeaderContext, command: Command, trigger: String) -> Result<(), BoxError> {
     const TIMEOUT: Duration = Duration::from_secs(5);
-    let proposal = Proposal { trigger: Some(trigger), ..daemon.proposal(command) };
+    let proposal = Proposal { automatic_reason: Some(trigger), ..daemon.proposal(command) };
     let applied = daemon.consensus().propose(proposal, TIMEOUT).await?;
     applied.outcome.into_result()?;
     Ok(())

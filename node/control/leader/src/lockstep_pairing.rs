@@ -70,9 +70,9 @@ struct LockstepPairingAttempts {
 impl LockstepPairingAttempts {
     /// Records the VM's current pair, or the end of the last one.
     fn update(&mut self, vm: &Vm, now: Instant) {
-        if self.requested_at != vm.protection_asked {
+        if self.requested_at != vm.protection_requested_at {
             // A new request from a user resets the failure history.
-            *self = Self { requested_at: vm.protection_asked, pair: self.pair, ..Self::default() };
+            *self = Self { requested_at: vm.protection_requested_at, pair: self.pair, ..Self::default() };
         }
 
         match &vm.pair {
@@ -92,12 +92,12 @@ impl LockstepPairingAttempts {
 
         let since = match self.pair {
             // A pair that succeeds another protects immediately, and inherits its age.
-            Some((.., since)) if pair.protects => since,
+            Some((.., since)) if pair.is_protecting => since,
             _ => now,
         };
         self.pair = Some((pair.op, pair.secondary.node, since));
         self.replacement_wait = None;
-        if pair.protects {
+        if pair.is_protecting {
             self.not_before = self.not_before.max(Some(now + WARM_UP));
         }
     }
@@ -105,7 +105,7 @@ impl LockstepPairingAttempts {
     /// Records the secondary's successor or, once that is gone, whether it has become the secondary.
     fn track_successor(&mut self, vm: &Vm, pair: &LockstepPair, now: Instant) {
         if let Some(successor) = vm.successor
-            && successor.of == PairRole::Secondary
+            && successor.role == PairRole::Secondary
         {
             self.successor = Some(successor.to.node);
             if let Some(waiting) = &mut self.replacement_wait {
@@ -202,7 +202,7 @@ async fn find_secondary(
     former: Option<FormerLockstepPeer>,
     now: Instant,
 ) {
-    if state.replace_reason(vm).is_none() {
+    if state.reason_to_replace_secondary(vm).is_none() {
         tried.replacement_wait = None;
     }
 
@@ -229,8 +229,8 @@ async fn find_secondary(
 
 /// True if the VM runs without a secondary, and nothing keeps a pair from beginning.
 fn wants_pair(state: &ClusterState, vm: &Vm) -> bool {
-    let runs = matches!(vm.phase, VmOwnershipPhase::Running { owner } if state.is_current(owner));
-    let alone = vm.pair.is_none() && vm.taken.is_none() && vm.successor.is_none();
+    let runs = matches!(vm.phase, VmOwnershipPhase::Running { owner } if state.is_current_incarnation(owner));
+    let alone = vm.pair.is_none() && vm.takeover.is_none() && vm.successor.is_none();
     let is_ready = !state.awaits_unpairing(vm.id) && state.restoring_volume_of(&vm.spec).is_none();
     runs && alone && vm.desired == DesiredVmState::Running && is_ready
 }
@@ -240,8 +240,8 @@ fn wants_successor(state: &ClusterState, vm: &Vm) -> Option<ReplaceSecondaryReas
     let is_free = vm.successor.is_none() && state.unwanted_pair(vm).is_none() && !state.awaits_unpairing(vm.id);
     let runs = vm.effective_desired() == DesiredVmState::Running
         && state.shutdown_reason(vm).is_none()
-        && vm.phase.owner().is_some_and(|owner| state.is_current(owner));
-    if is_free && runs { state.replace_reason(vm) } else { None }
+        && vm.phase.owner().is_some_and(|owner| state.is_current_incarnation(owner));
+    if is_free && runs { state.reason_to_replace_secondary(vm) } else { None }
 }
 
 /// Proposes a node with retained memory as the secondary, and returns whether that was committed. `None`: it is not

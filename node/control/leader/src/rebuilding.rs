@@ -79,7 +79,7 @@ pub(crate) async fn run(daemon: &dyn LeaderContext) {
         let interval =
             if is_busy { Some(BUSY_SURVEY_INTERVAL) } else { delay.map(|delay| delay.min(IDLE_SURVEY_INTERVAL)) };
         let is_survey_due = interval.is_some_and(|interval| survey.is_older_than(interval));
-        let may_lose_replicas = delay.is_some() && !state.availability.down.is_empty();
+        let may_lose_replicas = delay.is_some() && !state.recorded_availability.down.is_empty();
         if !is_busy && !is_survey_due && !may_lose_replicas {
             continue;
         }

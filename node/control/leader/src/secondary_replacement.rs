@@ -59,7 +59,8 @@ impl SecondaryReplacementWait {
         // The wait does not run out during this VM's copies, nor during those of another VM from the same node, which
         // go first.
         let is_awaited = |volume: &&Volume| {
-            volume.user == Some(vm.id) || sender.is_some_and(|sender| migration_source(state, volume) == Some(sender))
+            volume.attached_vm == Some(vm.id)
+                || sender.is_some_and(|sender| migration_source(state, volume) == Some(sender))
         };
         if state.volumes.values().filter(is_awaited).any(|volume| is_progressing(state, &health, volume)) {
             self.renew(Instant::now());
@@ -88,7 +89,8 @@ async fn migrate_replicas(daemon: &dyn LeaderContext, vm: &Vm, migrations: Vec<V
         return false;
     }
     for VolumeMigratingWithVm { volume, from, pool, version } in migrations {
-        let begin = VolumeCommand::BeginVolumeMove { volume, from, pool, keep_ms: 0, version, bandwidth: None };
+        let begin =
+            VolumeCommand::BeginStorageMigration { volume, from, pool, retention_ms: 0, version, bandwidth: None };
         if let Err(error) = daemon.change(Command::Volume(begin)).await {
             tracing::info!(vm = vm.spec.name, %error, "cannot migrate a replica off the drained secondary yet");
             return false;
@@ -108,16 +110,16 @@ pub(crate) fn is_losing_replica(state: &ClusterState, vm: &Vm, node: NodeId) -> 
 
 /// The node of the replica that a storage migration replaces.
 fn migration_source(state: &ClusterState, volume: &Volume) -> Option<NodeId> {
-    state.node_of_replica(volume, volume.moving?.from)
+    state.node_of_replica(volume, volume.migration?.from)
 }
 
 /// True if a storage migration is copying or comparing the volume, and its target is healthy.
 fn is_progressing(state: &ClusterState, health: &NodeHealthMap, volume: &Volume) -> bool {
-    let Some(moving) = volume.moving else { return false };
+    let Some(moving) = volume.migration else { return false };
     let target = state.node_of_replica(volume, moving.to).and_then(|node| health.as_ref()?.get(&node));
     matches!(volume.migration_stage(), Some(StorageMigrationStage::Copying | StorageMigrationStage::Comparing))
         && target.is_some_and(|health| health.verdict == LivenessVerdict::Alive)
-        && volume.replicas.get(&moving.to).is_some_and(|replica| replica.failed.is_none())
+        && volume.replicas.get(&moving.to).is_some_and(|replica| replica.failure.is_none())
 }
 
 /// The secondary's node, if it is drained and the VM is not exempt.
@@ -125,5 +127,5 @@ fn drained_secondary(state: &ClusterState, vm: &Vm) -> Option<NodeId> {
     let (_, secondary) = vm.owner_and_secondary();
     let node = state.nodes.get(&secondary?.node)?;
     let drain = node.drain.as_ref()?;
-    if drain.spec.without.contains(&vm.id) { None } else { Some(node.id) }
+    if drain.spec.exempt_vms.contains(&vm.id) { None } else { Some(node.id) }
 }

@@ -81,11 +81,18 @@ pub fn init(path: &Path, name: &str, listen: SocketAddr) -> Result<ClusterInitRe
     identity.save(&dir.identity())?;
 
     let key = key_hash(identity.public_key());
-    let command = Command::Found { cluster, name: name.to_owned(), address: listen, key };
+    let command = Command::Bootstrap { cluster, name: name.to_owned(), address: listen, key };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let at = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-    let proposal =
-        Proposal { user: None, scope: None, trigger: None, id: OpId(rand::random()), by: FIRST_NODE, at, command };
+    let proposal = Proposal {
+        user: None,
+        scope: None,
+        automatic_reason: None,
+        id: OpId(rand::random()),
+        proposer: FIRST_NODE,
+        at,
+        command,
+    };
     dir::write_json(&dir.bootstrap_file(), &proposal)?;
     dir::write_json(&dir.node_file(), &NodeConfigFile::new(listen))?;
 

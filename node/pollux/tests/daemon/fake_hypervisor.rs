@@ -122,7 +122,7 @@ impl GuestLauncher for FakeHost {
         }
         let memory = GuestMemory::create(&order.spec.name, order.spec.memory_mib << 20)
             .map_err(|error| ReplicatedGuestError(error.to_string()))?;
-        if order.from == GuestInitialState::Boot {
+        if order.initial_state == GuestInitialState::Boot {
             memory.write_page(0, &[1; 4096]);
             self.hosts.change(|state| *state.boots.entry(order.spec.name.clone()).or_default() += 1);
             self.hosts.change(|state| state.boot_order.push(order.spec.name.clone()));
@@ -141,7 +141,12 @@ impl GuestLauncher for FakeHost {
 
     fn kept_guest(&self, vm: VmId) -> Option<KeptGuestInfo> {
         let left = self.hosts.state.borrow().kept_guest.clone()?;
-        let it = KeptGuestInfo { generation: Generation(1), log: ConsoleLog::default(), held: Vec::new(), since: None };
+        let it = KeptGuestInfo {
+            generation: Generation(1),
+            console: ConsoleLog::default(),
+            held_console: Vec::new(),
+            paused_at: None,
+        };
         (left == (self.node.clone(), vm)).then_some(it)
     }
 

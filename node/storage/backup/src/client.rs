@@ -161,7 +161,7 @@ impl BackupWorker {
 
     /// The backups of a job that its retention policy no longer needs, except for `spared`.
     pub async fn expired(&self, job: &BackupJob, now: UnixMs, spared: Vec<u64>) -> Result<Vec<u64>, WorkerError> {
-        let BackupJobSettings { keep, zone, .. } = job.settings.clone();
+        let BackupJobSettings { retention: keep, time_zone: zone, .. } = job.settings.clone();
         self.call(&Request::Expired { job: job.name.clone(), keep, zone, now, spared }).await
     }
 

@@ -20,7 +20,7 @@ const READS_MAX: usize = 8;
 pub fn change_id(repository: RepositoryId, backup: u64, disk: &str) -> ChangeId {
     let hash = blake3::Hasher::new().update(&backup.to_le_bytes()).update(disk.as_bytes()).finalize();
     let first_bytes = std::array::from_fn(|index| hash.as_bytes()[index]);
-    ChangeId { target: repository.0, point: u64::from_le_bytes(first_bytes) }
+    ChangeId { target: repository.0, nonce: u64::from_le_bytes(first_bytes) }
 }
 
 /// A disk of a backup that a worker has begun.

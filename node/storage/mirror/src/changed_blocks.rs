@@ -20,7 +20,8 @@ pub struct ChangeId {
     /// The receiver of that content, such as a repository.
     pub target: u64,
     /// A random number for the moment.
-    pub point: u64,
+    #[serde(rename = "point")]
+    pub nonce: u64,
 }
 
 /// The chunks that may have changed since each of some moments.
@@ -128,8 +129,8 @@ mod tests {
     use super::*;
     use crate::bitmap::DIRTY_CHUNK_BYTES;
 
-    fn id(point: u64) -> ChangeId {
-        ChangeId { target: 1, point }
+    fn id(nonce: u64) -> ChangeId {
+        ChangeId { target: 1, nonce }
     }
 
     fn chunks(numbers: Range<u64>) -> VolumeChunkSet {

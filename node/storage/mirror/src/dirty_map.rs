@@ -22,7 +22,7 @@ use crate::{
 
 /// Maximum number of tracked out-of-sync replicas: a volume has at most four replicas (during a storage migration),
 /// including this one.
-const MISSING_MAX: usize = 3;
+const MISSING_REPLICAS_MAX: usize = 3;
 
 /// The dirty bitmaps of one replica.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -38,7 +38,8 @@ pub struct ReplicaDirtyBitmaps {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum DirtyMapRecord {
     /// A snapshot of everything but the changed blocks, which starts a log.
-    Whole(ReplicaDirtyBitmaps),
+    #[serde(rename = "Whole")]
+    Snapshot(ReplicaDirtyBitmaps),
     /// These extents may differ from here on.
     Active(ExtentSet),
     /// These extents no longer differ; other replicas lack this data in them.
@@ -46,11 +47,14 @@ pub enum DirtyMapRecord {
     /// That replica leaves the set and lacks this data.
     Missing(ReplicaId, VolumeChunkSet),
     /// That replica no longer lacks this range.
-    Regained(ReplicaId, Range<u64>),
+    #[serde(rename = "Regained")]
+    Resynced(ReplicaId, Range<u64>),
     /// That replica is in the set again, or has been removed from the volume: nothing needs to be recorded for it.
-    Returned(ReplicaId),
+    #[serde(rename = "Returned")]
+    BitmapRemoved(ReplicaId),
     /// This replica has joined the set: only these extents may differ, and it knows of no missing replica.
-    Welcome(ExtentSet),
+    #[serde(rename = "Welcome")]
+    Joined(ExtentSet),
     /// An update to the changed blocks. Versions below level 7 cannot read it.
     Changes(ChangedBlocksUpdate),
 }
@@ -97,12 +101,12 @@ impl ReplicaDirtyBitmaps {
         let changes = match next {
             DirtyMapRecord::Settled(extents, _) => self.changes.within(extents),
             // Joining the in-sync set replaces all marks, so any active extent may lose its own.
-            DirtyMapRecord::Welcome(_) => self.changes.within(&self.active),
-            DirtyMapRecord::Whole(_)
+            DirtyMapRecord::Joined(_) => self.changes.within(&self.active),
+            DirtyMapRecord::Snapshot(_)
             | DirtyMapRecord::Active(_)
             | DirtyMapRecord::Missing(..)
-            | DirtyMapRecord::Regained(..)
-            | DirtyMapRecord::Returned(_)
+            | DirtyMapRecord::Resynced(..)
+            | DirtyMapRecord::BitmapRemoved(_)
             | DirtyMapRecord::Changes(_) => None,
         };
         changes.map(|changes| DirtyMapRecord::Changes(ChangedBlocksUpdate::Add(changes)))
@@ -113,8 +117,8 @@ impl ReplicaDirtyBitmaps {
     #[must_use]
     pub fn snapshot(&self) -> Vec<DirtyMapRecord> {
         let marks = Self { active: self.active.clone(), missing: self.missing.clone(), ..Self::default() };
-        let mut records = vec![DirtyMapRecord::Whole(marks)];
-        // `Whole` does not encode the changed blocks, so each bitmap follows as a record of its own.
+        let mut records = vec![DirtyMapRecord::Snapshot(marks)];
+        // `Snapshot` does not encode the changed blocks, so each bitmap follows as a record of its own.
         for (id, chunks) in self.changes.iter() {
             records.push(DirtyMapRecord::Changes(ChangedBlocksUpdate::Set(id, chunks.clone())));
         }
@@ -139,7 +143,7 @@ impl ReplicaDirtyBitmaps {
     }
 
     fn check_capacity(&self, replica: ReplicaId) -> Result<(), DirtyMapError> {
-        if !self.missing.contains_key(&replica) && self.missing.len() >= MISSING_MAX {
+        if !self.missing.contains_key(&replica) && self.missing.len() >= MISSING_REPLICAS_MAX {
             return Err(DirtyMapError::TooMany(self.missing.len()));
         }
         Ok(())
@@ -161,7 +165,7 @@ impl ReplicaDirtyBitmaps {
     /// differ from others. `missing` has, for each replica outside the in-sync set, the data that it lacks.
     pub fn apply(&mut self, record: &DirtyMapRecord) {
         match record {
-            DirtyMapRecord::Whole(marks) => *self = marks.clone(),
+            DirtyMapRecord::Snapshot(marks) => *self = marks.clone(),
             DirtyMapRecord::Active(extents) => self.active.union(extents),
             DirtyMapRecord::Settled(extents, lacks) => {
                 self.active.subtract(extents);
@@ -175,17 +179,17 @@ impl ReplicaDirtyBitmaps {
             }
             DirtyMapRecord::Missing(replica, lacks) => self.missing.entry(*replica).or_default().union(lacks),
             // A resync has copied this range to that replica.
-            DirtyMapRecord::Regained(replica, range) => {
+            DirtyMapRecord::Resynced(replica, range) => {
                 if let Some(known) = self.missing.get_mut(replica) {
                     known.remove(range);
                 }
             }
             // That replica has rejoined the set, or was removed from the volume.
-            DirtyMapRecord::Returned(replica) => {
+            DirtyMapRecord::BitmapRemoved(replica) => {
                 self.missing.remove(replica);
             }
             // This replica has itself rejoined. Its old records are out of date, and the mirror sends new bitmaps.
-            DirtyMapRecord::Welcome(extents) => {
+            DirtyMapRecord::Joined(extents) => {
                 self.active = extents.clone();
                 self.missing.clear();
             }
@@ -307,11 +311,11 @@ mod tests {
         }
         assert!(store.marks.missing()[&R2].bytes() < EXTENT_BYTES * 2, "but not everything");
 
-        store.write(DirtyMapRecord::Regained(R2, 0..DIRTY_CHUNK_BYTES));
+        store.write(DirtyMapRecord::Resynced(R2, 0..DIRTY_CHUNK_BYTES));
         assert!(!store.marks.missing()[&R2].overlaps(&(0..DIRTY_CHUNK_BYTES)));
         store.change(&(0..512));
         assert!(store.marks.missing()[&R2].overlaps(&(0..512)), "written again");
-        store.write(DirtyMapRecord::Returned(R2));
+        store.write(DirtyMapRecord::BitmapRemoved(R2));
         assert!(ReplicaDirtyBitmaps::replay(&store.log).missing().is_empty());
     }
 
@@ -334,9 +338,9 @@ mod tests {
         store.marks.record_leave(ReplicaId(3)).expect("it is already tracked");
         store.write(store.marks.record_leave(ReplicaId(4)).unwrap());
         assert_eq!(store.marks.record_leave(ReplicaId(5)), Err(DirtyMapError::TooMany(3)));
-        store.write(DirtyMapRecord::Returned(ReplicaId(4)));
+        store.write(DirtyMapRecord::BitmapRemoved(ReplicaId(4)));
         store.marks.record_leave(ReplicaId(5)).expect("a slot is free again");
-        store.write(DirtyMapRecord::Welcome(ExtentSet::default()));
+        store.write(DirtyMapRecord::Joined(ExtentSet::default()));
         assert!(store.marks.missing().is_empty());
     }
 }

@@ -16,14 +16,14 @@ const SEQUENTIAL_EXTENTS: u32 = 2;
 /// Number of extents that are marked in front of it: 64 MiB. The next ones are marked when half of them are left.
 const PREMARK_EXTENTS: u32 = 16;
 /// Maximum number of marks that nobody has used yet, for all writers together.
-const UNUSED_MAX: u64 = 2 * PREMARK_EXTENTS as u64;
+const UNUSED_MARKS_MAX: u64 = 2 * PREMARK_EXTENTS as u64;
 
 /// Tracks the extents of one replica that are marked but not yet written.
 #[derive(Debug, Default)]
 pub struct ExtentPremarker {
-    unused: ExtentSet,
+    unused_marks: ExtentSet,
     /// The extent that a sequential writer reached last.
-    front: Option<u32>,
+    last_sequential_extent: Option<u32>,
 }
 
 impl ExtentPremarker {
@@ -37,8 +37,9 @@ impl ExtentPremarker {
             return None;
         }
         let own = ExtentSet::covering(range);
-        // `unused` has the marks made in advance, which the replica may clear on its own. This write needs its marks.
-        self.unused.subtract(&own);
+        // `unused_marks` has the marks made in advance, which the replica may clear on its own. This write needs its
+        // marks.
+        self.unused_marks.subtract(&own);
 
         // A writer counts as sequential if the extents just before its last one have all been written.
         let last = own.iter().last()?;
@@ -47,7 +48,7 @@ impl ExtentPremarker {
         if !is_sequential {
             return None;
         }
-        self.front = Some(last);
+        self.last_sequential_extent = Some(last);
 
         // Marks are made in batches, once the writer is within half a batch of an unmarked extent.
         let end = u32::try_from(size.div_ceil(EXTENT_BYTES)).unwrap_or(u32::MAX);
@@ -60,8 +61,8 @@ impl ExtentPremarker {
         let mut ahead = ExtentSet::default();
         for extent in unmarked_within(PREMARK_EXTENTS) {
             // Every mark costs a copy after a crash, so the unused ones are limited.
-            if self.unused.len() < UNUSED_MAX {
-                self.unused.insert(extent);
+            if self.unused_marks.len() < UNUSED_MARKS_MAX {
+                self.unused_marks.insert(extent);
                 ahead.insert(extent);
             }
         }
@@ -70,7 +71,7 @@ impl ExtentPremarker {
 
     /// True if the extent is active because of a write, not only marked in advance.
     fn is_written(&self, extent: u32, marks: &ReplicaDirtyBitmaps) -> bool {
-        marks.active().contains(extent) && !self.unused.contains(extent)
+        marks.active().contains(extent) && !self.unused_marks.contains(extent)
     }
 
     /// The record for settled extents. It also clears unused marks. An extent (a 4 MiB region) settles when the mirror
@@ -78,17 +79,18 @@ impl ExtentPremarker {
     /// replica has to clear those itself.
     pub fn settle(&mut self, extents: &ExtentSet, marks: &ReplicaDirtyBitmaps) -> DirtyMapRecord {
         // `front` is the extent that the writer reached last. If that has settled, the writer counts as stopped.
-        if self.front.is_some_and(|front| extents.contains(front)) {
-            self.front = None;
+        if self.last_sequential_extent.is_some_and(|front| extents.contains(front)) {
+            self.last_sequential_extent = None;
         }
 
         // Only the unused marks ahead of the last sequential writer stay.
-        let mut cleared = core::mem::take(&mut self.unused);
-        if let Some(front) = self.front {
+        let mut cleared = core::mem::take(&mut self.unused_marks);
+        if let Some(front) = self.last_sequential_extent {
             let ahead = front + 1..=front + PREMARK_EXTENTS;
-            self.unused = ahead.filter(|extent| cleared.contains(*extent) && !extents.contains(*extent)).collect();
+            self.unused_marks =
+                ahead.filter(|extent| cleared.contains(*extent) && !extents.contains(*extent)).collect();
         }
-        cleared.subtract(&self.unused);
+        cleared.subtract(&self.unused_marks);
 
         cleared.union(extents);
         marks.settle(&cleared)
@@ -97,7 +99,7 @@ impl ExtentPremarker {
     /// The record for a replica that joins the set, where only `hot` may differ. All these marks count as used.
     pub fn on_join(&mut self, hot: ExtentSet) -> DirtyMapRecord {
         *self = Self::default();
-        DirtyMapRecord::Welcome(hot)
+        DirtyMapRecord::Joined(hot)
     }
 }
 
@@ -154,7 +156,7 @@ mod tests {
         let mut store = Store::default();
         let written = [0, 1, 2, 3, 25, 26, 27, 50, 51, 52, 75, 76, 77];
         store.write(written);
-        assert_eq!(store.active().len() as u64, written.len() as u64 + UNUSED_MAX);
+        assert_eq!(store.active().len() as u64, written.len() as u64 + UNUSED_MARKS_MAX);
 
         let record = store.ahead.settle(&ExtentSet::covering(&extent_range(77)), &store.marks);
         store.marks.apply(&record);

@@ -12,14 +12,14 @@ use crate::bitmap::ExtentSet;
 pub(crate) struct HotExtents {
     hot: BTreeMap<u32, HotExtent>,
     /// Number of changes that have ended so far.
-    clock: u64,
+    ended_changes: u64,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
 struct HotExtent {
     in_flight: u32,
     /// The clock at the end of its last change.
-    changed: u64,
+    last_change: u64,
 }
 
 impl HotExtents {
@@ -34,7 +34,7 @@ impl HotExtents {
     }
 
     /// A change begins.
-    pub(crate) fn begin(&mut self, range: &Range<u64>) {
+    pub(crate) fn begin_change(&mut self, range: &Range<u64>) {
         for extent in ExtentSet::indices(range) {
             self.hot.entry(extent).or_default().in_flight += 1;
         }
@@ -42,7 +42,7 @@ impl HotExtents {
 
     /// A change has ended on all replicas. Its extents (4 MiB regions) stay marked as possibly different between
     /// replicas until a later flush covers it.
-    pub(crate) fn end(&mut self, range: &Range<u64>) {
+    pub(crate) fn end_change(&mut self, range: &Range<u64>) {
         for extent in ExtentSet::indices(range) {
             if let Some(hot) = self.hot.get_mut(&extent) {
                 hot.in_flight = hot.in_flight.saturating_sub(1);
@@ -55,10 +55,10 @@ impl HotExtents {
     pub(crate) fn mark_unflushed(&mut self, range: &Range<u64>) {
         // The clock counts changes. A flush covers only the value at its start, so one in flight cannot clear these
         // marks.
-        self.clock += 1;
+        self.ended_changes += 1;
         for extent in ExtentSet::indices(range) {
             if let Some(hot) = self.hot.get_mut(&extent) {
-                hot.changed = self.clock;
+                hot.last_change = self.ended_changes;
             }
         }
     }
@@ -66,12 +66,15 @@ impl HotExtents {
     /// The initial state after a restart: earlier changes, which may or may not be on stable storage.
     pub(crate) fn from_previous_run(active: &ExtentSet) -> Self {
         // They count as one change that no flush has covered yet.
-        let clock = u64::from(!active.is_empty());
-        Self { hot: active.iter().map(|extent| (extent, HotExtent { in_flight: 0, changed: clock })).collect(), clock }
+        let ended_changes = u64::from(!active.is_empty());
+        Self {
+            hot: active.iter().map(|extent| (extent, HotExtent { in_flight: 0, last_change: ended_changes })).collect(),
+            ended_changes,
+        }
     }
 
     /// Adds extents that may differ although nothing was changed in them here.
-    pub(crate) fn inherit(&mut self, extents: &ExtentSet) {
+    pub(crate) fn add_diverged(&mut self, extents: &ExtentSet) {
         for extent in extents.iter() {
             self.hot.entry(extent).or_default();
         }
@@ -79,19 +82,19 @@ impl HotExtents {
 
     /// Adds extents that are marked although they do not differ. They settle with the next flush. A replica marks
     /// extents (4 MiB regions) as dirty ahead of a sequential writer. To settle one is to clear its mark.
-    pub(crate) fn adopt(&mut self, extents: &ExtentSet) {
+    pub(crate) fn add_marked(&mut self, extents: &ExtentSet) {
         for extent in extents.iter() {
             if !self.hot.contains_key(&extent) {
                 // Counting it as a change keeps the next flush from being skipped as redundant.
-                self.clock += 1;
-                self.hot.insert(extent, HotExtent { in_flight: 0, changed: self.clock });
+                self.ended_changes += 1;
+                self.hot.insert(extent, HotExtent { in_flight: 0, last_change: self.ended_changes });
             }
         }
     }
 
     /// The clock that a flush covers if it begins now.
-    pub(crate) fn now(&self) -> u64 {
-        self.clock
+    pub(crate) fn change_clock(&self) -> u64 {
+        self.ended_changes
     }
 
     /// The extents that settle once a flush that began at `covers` has reached every replica of the set, except
@@ -102,8 +105,8 @@ impl HotExtents {
         let mut candidates: Vec<(u64, u32)> = Vec::new();
         for (extent, hot) in &self.hot {
             // The flush guarantees nothing for a write that is still running, or that ended after the flush began.
-            if hot.in_flight == 0 && hot.changed <= covers && !unequal(*extent) {
-                candidates.push((hot.changed, *extent));
+            if hot.in_flight == 0 && hot.last_change <= covers && !unequal(*extent) {
+                candidates.push((hot.last_change, *extent));
             }
         }
 
@@ -146,16 +149,16 @@ mod tests {
     #[test]
     fn extent_settles_with_a_flush_after_its_last_write() {
         let mut extents = HotExtents::default();
-        extents.begin(&(0..10));
-        extents.begin(&(EXTENT_BYTES..EXTENT_BYTES + 10));
-        extents.end(&(0..10));
-        let flush = extents.now();
+        extents.begin_change(&(0..10));
+        extents.begin_change(&(EXTENT_BYTES..EXTENT_BYTES + 10));
+        extents.end_change(&(0..10));
+        let flush = extents.change_clock();
         assert_eq!(settling(&extents, flush), [0], "the other write is in flight");
 
-        extents.end(&(EXTENT_BYTES..EXTENT_BYTES + 10));
+        extents.end_change(&(EXTENT_BYTES..EXTENT_BYTES + 10));
         assert_eq!(settling(&extents, flush), [0], "it ended after the flush began");
-        assert_eq!(extents.settleable(extents.now(), 0, |extent| extent == 1).iter().collect::<Vec<_>>(), [0]);
-        assert_eq!(settling(&extents, extents.now()), [0, 1]);
+        assert_eq!(extents.settleable(extents.change_clock(), 0, |extent| extent == 1).iter().collect::<Vec<_>>(), [0]);
+        assert_eq!(settling(&extents, extents.change_clock()), [0, 1]);
         extents.settle(&ExtentSet::covering(&(0..1)));
         assert_eq!((extents.len(), extents.count_cold(&(0..2 * EXTENT_BYTES))), (1, 1));
     }
@@ -164,12 +167,12 @@ mod tests {
     fn least_recently_written_extent_settles_first() {
         let mut extents = HotExtents::default();
         for extent in [2, 0, 3, 1, 2] {
-            extents.begin(&(extent * EXTENT_BYTES..extent * EXTENT_BYTES + 10));
-            extents.end(&(extent * EXTENT_BYTES..extent * EXTENT_BYTES + 10));
+            extents.begin_change(&(extent * EXTENT_BYTES..extent * EXTENT_BYTES + 10));
+            extents.end_change(&(extent * EXTENT_BYTES..extent * EXTENT_BYTES + 10));
         }
-        let settling = |keep| extents.settleable(extents.now(), keep, |_| false).iter().collect::<Vec<_>>();
+        let settling = |keep| extents.settleable(extents.change_clock(), keep, |_| false).iter().collect::<Vec<_>>();
         assert_eq!((settling(4), settling(2), settling(1)), (Vec::new(), [0, 3].into(), [0, 1, 3].into()));
-        let but_the_oldest = extents.settleable(extents.now(), 3, |extent| extent == 0);
+        let but_the_oldest = extents.settleable(extents.change_clock(), 3, |extent| extent == 0);
         assert_eq!(but_the_oldest.iter().collect::<Vec<_>>(), [3], "an extent that cannot settle is skipped");
     }
 }

@@ -33,7 +33,7 @@ pub enum MirrorInput {
     /// A request of the guest's device.
     Request(GuestIoRequest),
     /// A request to a replica has ended. Ignored if the replica has been dropped since.
-    Done {
+    ReplicaOpDone {
         /// The tag from [`MirrorEffect::Submit`].
         tag: ReplicaOpTag,
         /// The result.
@@ -50,7 +50,7 @@ pub enum MirrorInput {
     Rebooted { replica: ReplicaId },
     /// These extents are active on a member that has a new session. It may have [pre-marked](crate::ExtentPremarker)
     /// some and lost track of that; they settle like the others.
-    Active(ExtentSet),
+    ActiveExtents(ExtentSet),
     /// A change of the in-sync set was committed.
     SetCommitted {
         /// The set's version, which rises with each entry about it.
@@ -67,7 +67,7 @@ pub enum MirrorInput {
     },
     /// This many more bytes may be copied or compared. A piece begins while credit is positive; the debt that it leaves
     /// is paid off before the next one.
-    Credit(u64),
+    CopyCredit(u64),
     /// A piece was read for a copy, or compared. Holes cost little credit, and pieces grow while they have nothing
     /// else.
     Holes {
@@ -95,8 +95,8 @@ pub enum MirrorInput {
     /// The log has added a replica, which exists and is empty. It stays outside the set until
     /// [`MirrorInput::StartResync`]. For a released replica, this cancels the release.
     Added { replica: ReplicaId },
-    /// Takes a replica out of the set permanently, once another one has all data ([`MirrorEffect::Leave`]). It can then
-    /// be removed without loss.
+    /// Takes a replica out of the set permanently, once another one has all data ([`MirrorEffect::ProposeLeave`]). It
+    /// can then be removed without loss.
     Release { replica: ReplicaId },
     /// The log has removed a replica from the volume, and so from the set. If it was in the set,
     /// [`MirrorInput::SetCommitted`] precedes this. Also sent for replicas that this mirror does not know
@@ -106,7 +106,7 @@ pub enum MirrorInput {
     /// is sealed.
     Fenced,
     /// The replicas to read from, in order of preference.
-    Prefer(Vec<ReplicaId>),
+    SetReadPreference(Vec<ReplicaId>),
     /// The volume has this size now, in bytes; the new part is a hole on every replica.
     Grown(u64),
     /// Track the chunks that change from now on, in [`crate::Mirror::changes`] and on the replicas. Every node must
@@ -146,7 +146,7 @@ pub enum MirrorInput {
 /// An action for the shell.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MirrorEffect {
-    /// Send a request to a replica. Answer: [`MirrorInput::Done`].
+    /// Send a request to a replica. Answer: [`MirrorInput::ReplicaOpDone`].
     Submit {
         replica: ReplicaId,
         /// Identifies the answer.
@@ -163,7 +163,7 @@ pub enum MirrorEffect {
     Disconnect { replica: ReplicaId },
     /// Ask the log to take a replica out of the set, if the set is still at this version. The version rises even if the
     /// replica was not in the set.
-    Leave {
+    ProposeLeave {
         replica: ReplicaId,
         /// The set's version.
         version: u64,
@@ -171,7 +171,7 @@ pub enum MirrorEffect {
         reason: String,
     },
     /// Ask the log to take a replica into the set, if the set is still at this version.
-    Join {
+    ProposeJoin {
         replica: ReplicaId,
         /// The set's version.
         version: u64,
@@ -241,9 +241,9 @@ pub struct MirrorStatus {
     /// The state of each replica.
     pub replicas: Vec<ReplicaStatus>,
     /// Number of outstanding requests.
-    pub pending: usize,
+    pub pending_requests: usize,
     /// Number of extents that may differ.
-    pub hot: usize,
+    pub hot_extents: usize,
 }
 
 /// The state of a replica.
@@ -253,5 +253,5 @@ pub struct ReplicaStatus {
     /// It is in the set, and has not failed.
     pub healthy: bool,
     /// The missing bytes.
-    pub missing: u64,
+    pub missing_bytes: u64,
 }

@@ -55,7 +55,7 @@ pub struct MirrorLimits {
     pub io_timeout_ms: Millis,
     /// Maximum number of active extents, and so the maximum to copy after a crash, in units of [`crate::EXTENT_BYTES`].
     /// If there are more, the least recently written ones settle; meanwhile there may be twice as many.
-    pub hot_max: usize,
+    pub hot_extents_max: usize,
     /// Maximum number of pieces being copied, or compared, concurrently.
     pub copies_max: usize,
     /// Size of one copy of data, in bytes. Writes to its range wait while it is in flight.
@@ -68,7 +68,7 @@ impl Default for MirrorLimits {
             lag_ms: 5_000,
             lockstep_lag_ms: 1_000,
             io_timeout_ms: 30_000,
-            hot_max: 256,
+            hot_extents_max: 256,
             copies_max: 4,
             copy_bytes: 512 * 1024,
         }
@@ -85,47 +85,47 @@ pub struct Mirror {
     /// The caller's time at the last event.
     last_event_at: Millis,
     /// The version of the in-sync set, as last committed.
-    version: u64,
+    set_version: u64,
     /// The in-sync set, as last committed. It may include replicas that have failed since.
     members: BTreeSet<ReplicaId>,
     peers: BTreeMap<ReplicaId, MirrorPeer>,
     /// Replicas to read from, in order of preference.
-    prefer: Vec<ReplicaId>,
+    read_preference: Vec<ReplicaId>,
 
-    ranges: RangeLocks,
+    range_locks: RangeLocks,
     hot_extents: HotExtents,
     in_flight: BTreeMap<GuestIoId, InFlightMirrorIo>,
     /// Waiting requests, in the order in which they came.
-    waiting: VecDeque<(GuestIoRequest, Millis)>,
+    queued_requests: VecDeque<(GuestIoRequest, Millis)>,
     /// Number of leading requests that are blocked until something completes.
     blocked_count: usize,
     /// The time until which the limit for lockstep applies.
     lockstep_until: Millis,
-    pending: BTreeMap<ReplicaOpTag, PendingReplicaOp>,
+    pending_ops: BTreeMap<ReplicaOpTag, PendingReplicaOp>,
     last_tag: ReplicaOpTag,
     /// Records of leaving replicas that are not yet on stable storage, as (recording member, missing replica).
     leave_records: BTreeMap<ReplicaOpTag, (ReplicaId, ReplicaId)>,
     /// Records that the last member could not write while unreachable; retried later.
     leave_record_retries: BTreeSet<(ReplicaId, ReplicaId)>,
     /// The replica whose proposed set change is not yet committed.
-    proposed: Option<ReplicaId>,
+    proposed_replica: Option<ReplicaId>,
     /// Replicas that must not return to the set.
-    released: BTreeSet<ReplicaId>,
+    retired: BTreeSet<ReplicaId>,
     /// Pending bitmap updates, as (recording member, out-of-sync replica).
     bitmap_updates: BTreeMap<ReplicaOpTag, (ReplicaId, ReplicaId)>,
     /// Pending requests to members to drop a bitmap.
     bitmap_removals: BTreeSet<ReplicaOpTag>,
     changes: ChangedBlocks,
     /// Members that are about to be sent all changed blocks.
-    lacking_changes: BTreeSet<ReplicaId>,
+    members_lacking_changes: BTreeSet<ReplicaId>,
     /// Pending updates of the members' changed blocks. No write begins meanwhile.
     change_updates: BTreeSet<ReplicaOpTag>,
     /// The mirror's own flush, which lets extents settle.
-    flush: Option<MirrorInitiatedFlush>,
+    own_flush: Option<MirrorInitiatedFlush>,
     /// Abandoned writes still in flight to an out-of-sync replica. Copies to the same range must wait for them.
-    stragglers: BTreeMap<ReplicaOpTag, (ReplicaId, Range<u64>)>,
+    abandoned_writes: BTreeMap<ReplicaOpTag, (ReplicaId, Range<u64>)>,
     /// Flushes of replicas that are catching up, with the extents that they cover.
-    checkpoints: BTreeMap<ReplicaOpTag, ExtentSet>,
+    resync_flushes: BTreeMap<ReplicaOpTag, ExtentSet>,
     /// Settled extents that members are being told about: a change that overtook the message would be unmarked there.
     settling: BTreeMap<ReplicaOpTag, ExtentSet>,
     /// The same for a replica that has just joined: only these extents are still active there.
@@ -137,7 +137,7 @@ pub struct Mirror {
     /// Bytes that may still be copied or compared. A piece may begin while this is positive and is charged in full, so
     /// it can become negative, and nothing begins until credit has made up for it. That keeps to the rate however small
     /// the credit and however long a piece.
-    credit: i64,
+    copy_credit: i64,
     /// Size of the next piece to copy or compare, in bytes.
     piece_bytes: u64,
     /// Little data is copied at a time, so that the guest's requests do not queue behind it.
@@ -145,27 +145,27 @@ pub struct Mirror {
     comparison: Option<ReplicaCompareState>,
     hash: RangeDigestAlgorithm,
     /// Requests whose state has changed.
-    touched: Vec<GuestIoId>,
+    requests_to_poll: Vec<GuestIoId>,
     /// True if every request in flight must be examined again, because the set has changed.
-    review_all: bool,
+    must_poll_all: bool,
     /// True if something has completed that may unblock a waiting request.
-    freed: bool,
+    may_unblock_queue: bool,
     /// The clock that the mirror's last complete flush covered, and the number of extents that it was to keep hot.
-    flush_covered: Option<(u64, usize)>,
+    last_flush_coverage: Option<(u64, usize)>,
     /// The time at which the mirror's last own flush began.
     flushed_at: Option<Millis>,
     /// Changes that ended before this clock are on stable storage on every replica of the set.
-    stable: u64,
+    stable_clock: u64,
     /// True if a flush has reached every replica of the set since this mirror began: the state before that is unknown.
-    flushed: bool,
+    has_flushed_once: bool,
     /// The time at which the last change ended.
     changed_at: Millis,
     /// True if the mirror's last own flush has failed.
     flush_failed: bool,
     /// True from the first event on.
-    begun: bool,
+    has_begun: bool,
     /// The time since which the mirror has been finishing.
-    finishing: Option<Millis>,
+    finishing_since: Option<Millis>,
     sealed: bool,
     stopped: bool,
 }
@@ -174,9 +174,9 @@ pub struct Mirror {
 #[derive(Debug)]
 struct MirrorInitiatedFlush {
     /// The clock when it began.
-    covers: u64,
+    covered_clock: u64,
     /// Number of extents that may stay hot.
-    keep: usize,
+    keep_hot: usize,
     /// The replicas that were asked, and the requests in flight.
     replicas: BTreeSet<ReplicaId>,
     pending: BTreeSet<ReplicaOpTag>,
@@ -198,7 +198,7 @@ enum ReplicaOpPurpose {
     JoinFlush,
     InternalFlush,
     /// A flush of a replica that is catching up, so that copied data need not be copied again.
-    Checkpoint,
+    ResyncFlush,
     /// [`ReplicaOp::Settled`]: settling extents must not be changed until it has ended.
     Settling,
     /// [`ReplicaOp::Joined`]: no other extent becomes hot until it has ended.
@@ -217,10 +217,10 @@ enum ReplicaOpPurpose {
 
 impl Mirror {
     /// A mirror of a volume of `size` bytes. `missing` has all replicas, each with its missing data according to the
-    /// logs of all reachable ones ([`crate::plan_resync`]). `members` are the set, at `version`. `active` has further
-    /// extents in which replicas of the set may differ. Members that lack data leave the set first, and then catch up.
-    /// `prefer` has the replicas to read from, the nearest first. An extent is a 4 MiB region; it is active while
-    /// replicas may differ in it.
+    /// logs of all reachable ones ([`crate::plan_resync`]). `members` are the set, at `set_version`. `active` has
+    /// further extents in which replicas of the set may differ. Members that lack data leave the set first, and then
+    /// catch up. `read_preference` has the replicas to read from, the nearest first. An extent is a 4 MiB region; it is
+    /// active while replicas may differ in it.
     ///
     /// # Panics
     /// If the set is empty, or a member is not among the replicas.
@@ -228,10 +228,10 @@ impl Mirror {
     pub fn new(
         size: u64,
         limits: MirrorLimits,
-        (version, members): (u64, BTreeSet<ReplicaId>),
+        (set_version, members): (u64, BTreeSet<ReplicaId>),
         missing: BTreeMap<ReplicaId, VolumeChunkSet>,
         active: &ExtentSet,
-        prefer: Vec<ReplicaId>,
+        read_preference: Vec<ReplicaId>,
     ) -> Self {
         assert!(!members.is_empty(), "the in-sync set must not be empty");
         assert!(members.iter().all(|member| missing.contains_key(member)), "the members are replicas");
@@ -245,7 +245,7 @@ impl Mirror {
         for (id, mut missing) in missing {
             // Missing data is derived from whole extents, and the last one may reach beyond the volume.
             missing.clip(size);
-            let state = if members.contains(&id) { ReplicaSyncState::Member } else { ReplicaSyncState::Out };
+            let state = if members.contains(&id) { ReplicaSyncState::Member } else { ReplicaSyncState::OutOfSync };
             peers.insert(id, MirrorPeer::new(state, missing));
         }
 
@@ -254,51 +254,51 @@ impl Mirror {
             limits,
             now: 0,
             last_event_at: 0,
-            version,
+            set_version,
             peers,
             members,
-            prefer,
-            ranges: RangeLocks::default(),
+            read_preference,
+            range_locks: RangeLocks::default(),
             hot_extents: HotExtents::from_previous_run(active),
             in_flight: BTreeMap::new(),
-            waiting: VecDeque::new(),
+            queued_requests: VecDeque::new(),
             blocked_count: 0,
             lockstep_until: 0,
-            pending: BTreeMap::new(),
+            pending_ops: BTreeMap::new(),
             last_tag: ReplicaOpTag(0),
             leave_records: BTreeMap::new(),
             leave_record_retries: BTreeSet::new(),
-            proposed: None,
-            released: BTreeSet::new(),
+            proposed_replica: None,
+            retired: BTreeSet::new(),
             bitmap_updates: BTreeMap::new(),
             bitmap_removals: BTreeSet::new(),
             changes: ChangedBlocks::default(),
-            lacking_changes: BTreeSet::new(),
+            members_lacking_changes: BTreeSet::new(),
             change_updates: BTreeSet::new(),
-            flush: None,
-            stragglers: BTreeMap::new(),
-            checkpoints: BTreeMap::new(),
+            own_flush: None,
+            abandoned_writes: BTreeMap::new(),
+            resync_flushes: BTreeMap::new(),
             settling: BTreeMap::new(),
             join_notices: BTreeMap::new(),
             join_notice_retries: BTreeSet::new(),
             copies: BTreeMap::new(),
             last_copy: 0,
-            credit: 0,
+            copy_credit: 0,
             piece_bytes: limits.copy_bytes,
             is_copy_window_small: false,
             comparison: None,
             hash: RangeDigestAlgorithm::Blake3,
-            touched: Vec::new(),
-            review_all: false,
-            freed: false,
-            flush_covered: None,
+            requests_to_poll: Vec::new(),
+            must_poll_all: false,
+            may_unblock_queue: false,
+            last_flush_coverage: None,
             flushed_at: None,
-            stable: 0,
-            flushed: false,
+            stable_clock: 0,
+            has_flushed_once: false,
             changed_at: 0,
             flush_failed: false,
-            begun: false,
-            finishing: None,
+            has_begun: false,
+            finishing_since: None,
             sealed: false,
             stopped: false,
         }
@@ -320,8 +320,8 @@ impl Mirror {
             return fx;
         }
         // Members that may differ after a crash start to leave the in-sync set before the first request is handled.
-        if !self.begun {
-            self.begun = true;
+        if !self.has_begun {
+            self.has_begun = true;
             self.evict_diverged(&mut fx);
         }
         // Sealed: the mirror has promised the next writer that all members are equal, so it must not change them.
@@ -358,22 +358,23 @@ impl Mirror {
         let status_of = |(id, peer): (&ReplicaId, &MirrorPeer)| ReplicaStatus {
             replica: *id,
             healthy: peer.state == ReplicaSyncState::Member,
-            missing: peer.missing.bytes(),
+            missing_bytes: peer.missing.bytes(),
         };
         MirrorStatus {
             replicas: self.peers.iter().map(status_of).collect(),
             // A request that has its result may still be in flight to a replica, but the guest no longer waits for it.
-            pending: self.waiting.len() + self.in_flight.values().filter(|io| io.result.is_none()).count(),
+            pending_requests: self.queued_requests.len()
+                + self.in_flight.values().filter(|io| io.result.is_none()).count(),
             // Hot extents are the regions in which replicas may differ after a crash.
-            hot: self.hot_extents.len(),
+            hot_extents: self.hot_extents.len(),
         }
     }
 
     /// True if the replica is outside the set, idle, and not about to be removed: it may catch up.
     #[must_use]
     pub fn can_resync(&self, replica: ReplicaId) -> bool {
-        let out = self.peers.get(&replica).is_some_and(|peer| peer.state == ReplicaSyncState::Out);
-        out && !self.released.contains(&replica)
+        let out = self.peers.get(&replica).is_some_and(|peer| peer.state == ReplicaSyncState::OutOfSync);
+        out && !self.retired.contains(&replica)
     }
 
     /// True if the replica is in the set and has not failed.
@@ -382,10 +383,10 @@ impl Mirror {
         self.peers.get(&replica).is_some_and(|peer| peer.state == ReplicaSyncState::Member)
     }
 
-    /// True if nothing more is copied or compared until the next [`MirrorInput::Credit`].
+    /// True if nothing more is copied or compared until the next [`MirrorInput::CopyCredit`].
     #[must_use]
     pub fn is_out_of_credit(&self) -> bool {
-        self.credit <= 0
+        self.copy_credit <= 0
     }
 
     /// True if data is being copied or compared now.
@@ -397,17 +398,17 @@ impl Mirror {
     /// Passes an event to its handler. Work that the event has unblocked starts afterwards, in `advance`.
     fn handle(&mut self, event: MirrorInput, fx: &mut Vec<MirrorEffect>) {
         match event {
-            MirrorInput::Request(request) => self.request(request, fx),
-            MirrorInput::Done { tag, outcome } => self.on_done(tag, outcome, fx),
+            MirrorInput::Request(request) => self.queue_request(request, fx),
+            MirrorInput::ReplicaOpDone { tag, outcome } => self.on_replica_op_done(tag, outcome, fx),
             MirrorInput::Disconnected { replica, reason } => self.on_disconnect(replica, &reason, fx),
             MirrorInput::Rebooted { replica } => self.on_reboot(replica, fx),
             // A reconnected member has these regions marked as possibly different. The mirror tracks them to clear the
             // marks.
-            MirrorInput::Active(extents) => self.hot_extents.adopt(&extents),
+            MirrorInput::ActiveExtents(extents) => self.hot_extents.add_marked(&extents),
             MirrorInput::SetCommitted { version, members } => self.on_set_committed(version, members, fx),
             MirrorInput::StartResync { replica, missing } => self.start_resync(replica, &missing),
             // Credit is the number of bytes that background copies and comparisons may still use.
-            MirrorInput::Credit(bytes) => self.add_credit(bytes),
+            MirrorInput::CopyCredit(bytes) => self.add_credit(bytes),
             MirrorInput::Holes { total_bytes, bytes } => self.on_holes(total_bytes, bytes),
             MirrorInput::Tick => self.tick(fx),
             // Sealing freezes the replicas for the guest's move to another node; unsealing resumes here after all.
@@ -415,11 +416,11 @@ impl Mirror {
             MirrorInput::Unseal => self.unseal(fx),
             MirrorInput::Finish => self.finish(fx),
             MirrorInput::Added { replica } => self.add_replica(replica),
-            MirrorInput::Release { replica } => self.release(replica, fx),
+            MirrorInput::Release { replica } => self.retire_replica(replica, fx),
             MirrorInput::Removed { replica } => self.remove_replica(replica, fx),
             // The log has made another generation the volume's writer.
             MirrorInput::Fenced => self.stop(MirrorStopReason::Stale, fx),
-            MirrorInput::Prefer(prefer) => self.prefer = prefer,
+            MirrorInput::SetReadPreference(prefer) => self.read_preference = prefer,
             // A volume never shrinks, so a smaller size is out of date.
             MirrorInput::Grown(size) => self.size = self.size.max(size),
             MirrorInput::TrackChanges(id) => self.track_changes(id, fx),
@@ -441,9 +442,10 @@ impl Mirror {
         // Finished requests unlock their ranges first, so that waiting ones can begin. Those in turn take their locks
         // before copies and comparisons do.
         self.poll_requests(fx);
-        // New members get the bitmaps for incremental backups. `admit` then holds back writes until they have arrived.
+        // New members get the bitmaps for incremental backups. `admit_requests` then holds back writes until they have
+        // arrived.
         self.send_changes(fx);
-        self.admit(fx);
+        self.admit_requests(fx);
         // A read that has just begun gets its replica here.
         self.poll_requests(fx);
 
@@ -453,16 +455,21 @@ impl Mirror {
         self.start_copies(fx);
         self.compare_next(fx);
         self.advance_joins(fx);
-        self.propose(fx);
+        self.propose_set_change(fx);
         self.advance_finish(fx);
     }
 
     /// Handles a replica's answer to the operation `tag`, according to the purpose for which it was sent.
-    fn on_done(&mut self, tag: ReplicaOpTag, outcome: Result<(), ReplicaOpError>, fx: &mut Vec<MirrorEffect>) {
+    fn on_replica_op_done(
+        &mut self,
+        tag: ReplicaOpTag,
+        outcome: Result<(), ReplicaOpError>,
+        fx: &mut Vec<MirrorEffect>,
+    ) {
         // An unknown tag belongs to an operation that was aborted, and has counted as failed since.
-        let Some(PendingReplicaOp { replica, purpose, .. }) = self.pending.remove(&tag) else { return };
+        let Some(PendingReplicaOp { replica, purpose, .. }) = self.pending_ops.remove(&tag) else { return };
         // If this was a write that the mirror had stopped waiting for, it can no longer overwrite a copy.
-        self.stragglers.remove(&tag);
+        self.abandoned_writes.remove(&tag);
         // The replica has seen a newer writer, so this mirror must stop, not evict it (safety rule 4).
         if outcome == Err(ReplicaOpError::Fenced) {
             self.stop(MirrorStopReason::Stale, fx);
@@ -471,7 +478,7 @@ impl Mirror {
 
         // The answer is recorded first: failing the replica aborts only the operations that are still pending.
         if let ReplicaOpPurpose::Request(request) = purpose {
-            self.on_op_done(request, replica, outcome.clone());
+            self.on_request_part_done(request, replica, outcome.clone());
         }
         if let Err(failure) = &outcome {
             self.fail_replica(replica, failure, fx);
@@ -479,9 +486,9 @@ impl Mirror {
 
         match (purpose, &outcome) {
             // A checkpoint is a flush that saves the progress of a resync.
-            (ReplicaOpPurpose::Checkpoint, Ok(())) => self.on_checkpoint_done(replica, tag, fx),
-            (ReplicaOpPurpose::Checkpoint, Err(_)) => {
-                self.checkpoints.remove(&tag);
+            (ReplicaOpPurpose::ResyncFlush, Ok(())) => self.on_resync_flush_done(replica, tag, fx),
+            (ReplicaOpPurpose::ResyncFlush, Err(_)) => {
+                self.resync_flushes.remove(&tag);
             }
             // The member now tracks what a leaving replica misses. Acknowledgements to the guest waited for that.
             (ReplicaOpPurpose::RecordLeave, Ok(())) => {
@@ -489,15 +496,15 @@ impl Mirror {
             }
             (ReplicaOpPurpose::RecordLeave, Err(_)) => self.on_record_failed(tag),
             (ReplicaOpPurpose::Copy(copy), _) => self.advance_copy(copy, tag, outcome.is_ok(), fx),
-            (ReplicaOpPurpose::JoinFlush, Ok(())) => self.join_flushed(replica, tag),
+            (ReplicaOpPurpose::JoinFlush, Ok(())) => self.on_join_flushed(replica, tag),
             (ReplicaOpPurpose::InternalFlush, _) => self.on_flush_done(tag, outcome.is_ok(), fx),
-            // The replica has cleared its dirty marks for some regions. Writes there had to wait; `freed` makes the
-            // mirror examine the waiting requests again.
+            // The replica has cleared its dirty marks for some regions. Writes there had to wait; `may_unblock_queue`
+            // makes the mirror examine the waiting requests again.
             (ReplicaOpPurpose::Settling, Ok(())) => {
                 self.settling.remove(&tag);
-                self.freed = true;
+                self.may_unblock_queue = true;
             }
-            (ReplicaOpPurpose::Settling, Err(_)) => self.settling_failed(replica, tag),
+            (ReplicaOpPurpose::Settling, Err(_)) => self.on_settling_failed(replica, tag),
             // A join notice tells a new member which of its dirty marks to keep.
             (ReplicaOpPurpose::JoinNotice, Ok(())) => self.on_join_notice_done(replica, tag, fx),
             (ReplicaOpPurpose::JoinNotice, Err(_)) => self.on_join_notice_failed(replica, tag),
@@ -508,7 +515,7 @@ impl Mirror {
             // Writes wait while an update of the backup bitmaps is in flight.
             (ReplicaOpPurpose::TrackChanges, _) => {
                 self.change_updates.remove(&tag);
-                self.freed = true;
+                self.may_unblock_queue = true;
             }
             // A digest arrives as an event of its own, so this one has none.
             (ReplicaOpPurpose::Digest, _) => self.finish_digest(replica, tag, None, fx),
@@ -523,12 +530,12 @@ impl Mirror {
         // Unused credit is not saved up beyond one window of copies, or this grant if that is larger.
         let window_bytes = self.limits.copy_bytes.saturating_mul(self.limits.copies_max as u64);
         let credit_max = i64::try_from(window_bytes).unwrap_or(i64::MAX).max(granted);
-        self.credit = self.credit.saturating_add(granted).min(credit_max);
+        self.copy_credit = self.copy_credit.saturating_add(granted).min(credit_max);
     }
 
     /// Charges bytes that are being copied or compared.
-    fn charge(&mut self, bytes: u64) {
-        self.credit = self.credit.saturating_sub_unsigned(bytes);
+    fn charge_credit(&mut self, bytes: u64) {
+        self.copy_credit = self.copy_credit.saturating_sub_unsigned(bytes);
     }
 
     /// Accounts for a copied or compared piece of `total_bytes`, of which `hole_bytes` were unallocated. Holes need no
@@ -536,7 +543,7 @@ impl Mirror {
     fn on_holes(&mut self, total_bytes: u64, hole_bytes: u64) {
         // The piece was charged in full when it began.
         let refund = hole_bytes - hole_bytes / HOLE_COST_DIVISOR;
-        self.credit = self.credit.saturating_add_unsigned(refund);
+        self.copy_credit = self.copy_credit.saturating_add_unsigned(refund);
 
         // Pieces double while they contain only holes, to cross an empty region quickly. Any data resets the size.
         let usual_bytes = self.limits.copy_bytes;
@@ -591,7 +598,7 @@ impl Mirror {
     ) -> ReplicaOpTag {
         self.last_tag.0 += 1;
         let tag = self.last_tag;
-        self.pending.insert(tag, PendingReplicaOp { replica, since: self.now, purpose });
+        self.pending_ops.insert(tag, PendingReplicaOp { replica, since: self.now, purpose });
         // The mirror holds no data. The caller finds a guest request's buffer by this ID.
         let request = if let ReplicaOpPurpose::Request(id) = purpose { Some(id) } else { None };
         fx.push(MirrorEffect::Submit { replica, tag, request, op, range });
@@ -622,8 +629,8 @@ impl Mirror {
     /// The members that have not failed, in order of preference for reading.
     fn healthy_replicas(&self) -> Vec<ReplicaId> {
         let healthy = |id: &ReplicaId| self.is_healthy(*id);
-        let preferred = self.prefer.iter().copied().filter(healthy);
-        let others = self.peers.keys().copied().filter(|id| healthy(id) && !self.prefer.contains(id));
+        let preferred = self.read_preference.iter().copied().filter(healthy);
+        let others = self.peers.keys().copied().filter(|id| healthy(id) && !self.read_preference.contains(id));
         preferred.chain(others).collect()
     }
 }

@@ -24,11 +24,14 @@ pub const UNDO_BYTES_MAX: u64 = 256 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochBoundary {
     /// The number of the secondary, counted by the owner: each has its own sequence of epochs.
-    pub pair: u64,
+    #[serde(rename = "pair")]
+    pub pair_number: u64,
     /// The epoch that has ended, from 1.
-    pub ended: u64,
+    #[serde(rename = "ended")]
+    pub ended_epoch: u64,
     /// The last epoch that the secondary has completely; 0: none yet.
-    pub safe: u64,
+    #[serde(rename = "safe")]
+    pub acknowledged_epoch: u64,
 }
 
 /// Overwritten data, grouped by epoch. `D` is the type of the saved data.
@@ -89,22 +92,22 @@ impl<D> UndoLog<D> {
             return;
         };
         // Each pair numbers its own epochs, and the earlier pair's secondary can no longer take over.
-        if self.epoch.is_some_and(|last| last.pair != epoch.pair) {
+        if self.epoch.is_some_and(|last| last.pair_number != epoch.pair_number) {
             *self = Self::default();
         }
 
         if let Some(last) = self.epoch
-            && last.ended + 1 < epoch.ended
+            && last.ended_epoch + 1 < epoch.ended_epoch
         {
             // Nothing was written since the first missed boundary: a replica receives the latest one before any write.
-            self.steps.push_back(UndoLogRecord::EpochEnd(last.ended + 1));
+            self.steps.push_back(UndoLogRecord::EpochEnd(last.ended_epoch + 1));
         }
-        if self.epoch.is_none_or(|last| last.ended < epoch.ended) {
-            self.steps.push_back(UndoLogRecord::EpochEnd(epoch.ended));
+        if self.epoch.is_none_or(|last| last.ended_epoch < epoch.ended_epoch) {
+            self.steps.push_back(UndoLogRecord::EpochEnd(epoch.ended_epoch));
             self.epoch = Some(epoch);
         }
 
-        self.forget_through(epoch.safe);
+        self.forget_through(epoch.acknowledged_epoch);
     }
 
     /// Drops the old data of all epochs up to `safe`: the secondary has them, so they are never undone.
@@ -187,12 +190,12 @@ impl<D> UndoLog<D> {
     fn has_steps_after(&self, to: u64) -> Result<bool, UndoLogError> {
         // No epoch was reported, so no old data was kept.
         let Some(last) = self.epoch else { return Ok(false) };
-        if last.ended < to {
+        if last.ended_epoch < to {
             // If the end of an epoch was not reported, no write followed it.
             return Ok(false);
         }
         // The secondary has confirmed a later epoch (`safe`), and the old data up to that one was discarded.
-        if last.safe > to {
+        if last.acknowledged_epoch > to {
             return Err(UndoLogError::Expired(to));
         }
         Ok(true)
@@ -214,8 +217,8 @@ mod tests {
 
     use super::*;
 
-    const fn end(ended: u64, safe: u64) -> Option<EpochBoundary> {
-        Some(EpochBoundary { pair: 1, ended, safe })
+    const fn end(ended_epoch: u64, acknowledged_epoch: u64) -> Option<EpochBoundary> {
+        Some(EpochBoundary { pair_number: 1, ended_epoch, acknowledged_epoch })
     }
 
     fn with_write_after_first_epoch() -> UndoLog<u8> {
@@ -270,7 +273,7 @@ mod tests {
         assert_eq!(undo(&mut log, 1), [(0, 10)], "the write came after the repeated boundary");
 
         log.record(0..1, 10, 1).unwrap();
-        log.end_epoch(Some(EpochBoundary { pair: 2, ended: 1, safe: 0 }));
+        log.end_epoch(Some(EpochBoundary { pair_number: 2, ended_epoch: 1, acknowledged_epoch: 0 }));
         assert_eq!(undo(&mut log, 1), [], "that write belonged to another secondary");
     }
 

@@ -18,7 +18,7 @@ impl NodeStorage {
     ///
     /// # Errors
     /// [`PoolOpenError`]: it cannot become this pool.
-    pub fn claim(&self, name: &str, path: &Path) -> Result<Option<PoolId>, PoolOpenError> {
+    pub fn claim_pool(&self, name: &str, path: &Path) -> Result<Option<PoolId>, PoolOpenError> {
         let state = self.state();
         let mut adopted = None;
         self.inner.pools.prepare(name, path, |directory| {
@@ -28,7 +28,7 @@ impl NodeStorage {
         Ok(adopted)
     }
 
-    /// Writes the marker for [`Self::claim`], and returns the pool that is adopted, if any.
+    /// Writes the marker for [`Self::claim_pool`], and returns the pool that is adopted, if any.
     fn mark_directory(&self, state: &ClusterState, name: &str, path: &Path) -> Result<Option<PoolId>, PoolOpenError> {
         let cluster = &self.inner.cluster;
         let me = self.inner.me.node;
@@ -41,7 +41,7 @@ impl NodeStorage {
         };
 
         // Another cluster's pool is never touched. This cluster's former identities count as its own.
-        let mut identities = state.cluster.iter().chain(state.former.iter().map(|former| &former.cluster));
+        let mut identities = state.cluster.iter().chain(state.former_clusters.iter().map(|former| &former.cluster));
         if !identities.any(|identity| identity.to_string() == *marked_cluster) {
             return Err(error);
         }
@@ -63,7 +63,7 @@ impl NodeStorage {
     }
 
     /// Gives up a directory that was claimed and will not become a pool. Waits for the storage.
-    pub fn unclaim(&self, name: &str) {
+    pub fn unclaim_pool(&self, name: &str) {
         self.inner.pools.abort_add(name);
     }
 }

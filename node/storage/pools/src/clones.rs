@@ -52,7 +52,12 @@ impl NodeStorage {
     ///
     /// # Errors
     /// See [`ReplicaCloneError`].
-    pub async fn pin(&self, volume: VolumeId, replica: ReplicaId, moment: UnixMs) -> Result<(), ReplicaCloneError> {
+    pub async fn pin_for_snapshot(
+        &self,
+        volume: VolumeId,
+        replica: ReplicaId,
+        moment: UnixMs,
+    ) -> Result<(), ReplicaCloneError> {
         let state = self.state();
         let pool = self.local_pool_of(&state, volume, replica).ok_or(ReplicaCloneError::Gone)?;
         let pool = self.inner.pools.try_get(pool)?;
@@ -94,7 +99,7 @@ impl NodeStorage {
             && let Some(snapshot) = &volume.snapshot
         {
             // The guest has continued since, so only the pin has the snapshot's content.
-            self.inner.pins.lock().remove(&(source, snapshot.moment)).ok_or(ReplicaCloneError::NotPinned)?
+            self.inner.pins.lock().remove(&(source, snapshot.taken_at)).ok_or(ReplicaCloneError::NotPinned)?
         } else {
             // The source is a snapshot or an image, or its guest is paused until this is done.
             let cached = || state.images.cached.get(&source).map(|cached| cached.filled_as);

@@ -79,7 +79,7 @@ impl HeldIdleVolume {
         // The writer ends before its right to write.
         drop(disk);
 
-        let command = VolumeCommand::DropVolume { volume: id, expect: generation, done };
+        let command = VolumeCommand::ReleaseHold { volume: id, expect: generation, done };
         match storage.propose(Command::Volume(command)).await.into_result() {
             Ok(_) => Ok(()),
             Err(refusal) => Err(VolumeHoldError::Refused(Box::new(refusal), storage.state())),
@@ -95,7 +95,7 @@ impl NodeStorage {
     pub async fn hold(&self, id: VolumeId, purpose: VolumeHoldPurpose) -> Result<HeldIdleVolume, VolumeHoldError> {
         let outcome = self.acquire_hold(id, purpose).await?.into_result();
         let outcome = outcome.map_err(|refusal| VolumeHoldError::Refused(Box::new(refusal), self.state()))?;
-        let ApplyOutcome::Owned(generation) = outcome else {
+        let ApplyOutcome::NewGeneration(generation) = outcome else {
             return Err(VolumeHoldError::Unexpected(Box::new(outcome)));
         };
 
@@ -106,7 +106,7 @@ impl NodeStorage {
             Ok((disk, handle)) => Ok(HeldIdleVolume { storage: self.clone(), id, generation, disk, handle }),
             Err(error) => {
                 // Otherwise this incarnation would keep holding it.
-                let command = VolumeCommand::DropVolume { volume: id, expect: generation, done: false };
+                let command = VolumeCommand::ReleaseHold { volume: id, expect: generation, done: false };
                 self.propose(Command::Volume(command)).await;
                 Err(VolumeHoldError::Start(error, Arc::clone(&state)))
             }
@@ -123,7 +123,7 @@ impl NodeStorage {
             let expect = state.volumes.get(&id).map(|volume| volume.generation).ok_or(VolumeHoldError::NotFound(id))?;
             let command = Command::Volume(VolumeCommand::HoldVolume { volume: id, expect, incarnation, purpose });
             let outcome = self.propose(command).await;
-            if let ApplyOutcome::Refused(Refusal::VolumeGeneration { current, .. }) = &outcome
+            if let ApplyOutcome::Refused(Refusal::StaleVolumeGeneration { current, .. }) = &outcome
                 && *current > expect
             {
                 known = *current;

@@ -156,11 +156,11 @@ pub struct StorageDeps {
     /// The boot id of this host.
     pub boot_id: String,
     /// The directory in which the block devices of pools are mounted.
-    pub mounts: PathBuf,
+    pub mounts_dir: PathBuf,
     /// The directory in which the failures of pools are counted.
-    pub failure_counts: PathBuf,
+    pub failure_counts_dir: PathBuf,
     /// The bandwidth for copying, shared with all other bulk work.
-    pub bulk: Arc<BandwidthBudget>,
+    pub bulk_bandwidth: Arc<BandwidthBudget>,
     /// The data for volumes that are being restored.
     pub backups: Arc<dyn RestoreSource>,
     /// Speed and frequency of scrubs.
@@ -168,7 +168,7 @@ pub struct StorageDeps {
     /// Replicas bypass the host's page cache.
     pub direct_io: bool,
     /// The daemon's wall clock.
-    pub wall: WallClock,
+    pub wall_clock: WallClock,
 }
 
 /// The name of a replica in its pool.
@@ -194,24 +194,29 @@ impl NodeStorage {
             consensus,
             endpoint,
             boot_id,
-            mounts,
-            failure_counts,
-            bulk,
+            mounts_dir,
+            failure_counts_dir,
+            bulk_bandwidth: bulk,
             backups,
             scrub,
             direct_io,
-            wall,
+            wall_clock,
         } = deps;
         let inner = NodeStorageInner {
             me,
-            pools: Arc::new(LocalPools::new(cluster.clone(), me.node, mounts, PoolFailureCounts::new(failure_counts))),
+            pools: Arc::new(LocalPools::new(
+                cluster.clone(),
+                me.node,
+                mounts_dir,
+                PoolFailureCounts::new(failure_counts_dir),
+            )),
             cluster,
             consensus,
             endpoint,
             registry: ReplicaRegistry::new(boot_id),
             engine: if direct_io { IoEngineKind::Direct } else { IoEngineKind::Best },
             minter: IdGenerator::random(),
-            wall: wall.clone(),
+            wall: wall_clock.clone(),
             in_use: Mutex::default(),
             maintained: Mutex::default(),
             bulk,
@@ -219,7 +224,7 @@ impl NodeStorage {
             shared: Mutex::default(),
             pins: Mutex::default(),
             compare_locks: ReplicaCompareLocks::default(),
-            scrubs: ScrubTracker::new(scrub, wall),
+            scrubs: ScrubTracker::new(scrub, wall_clock),
             recheck: watch::Sender::new(()),
             watchers: VolumeWatchers::default(),
             tasks: TaskTracker::new(),
@@ -235,7 +240,7 @@ impl NodeStorage {
     }
 
     /// Serves a session that another node has opened with a replica of this one.
-    pub async fn session(&self, peer: VerifiedPeer, header: &bytes::Bytes, send: SendStream, recv: RecvStream) {
+    pub async fn serve_session(&self, peer: VerifiedPeer, header: &bytes::Bytes, send: SendStream, recv: RecvStream) {
         let serving = pollux_volume::serve(&self.inner.registry, self, &peer, header, send, recv);
         if let Some(end) = self.inner.cancel.run_until_cancelled(serving).await {
             tracing::info!(peer = %peer.node, %end, "a peer's session with a local replica has ended");
@@ -348,12 +353,12 @@ impl NodeStorage {
                 }
             }
 
-            if review_at <= Instant::now() || down != state.availability.down {
+            if review_at <= Instant::now() || down != state.recorded_availability.down {
                 for volume in state.volumes_on(self.inner.me.node) {
                     self.maintain_if_idle(&state, volume);
                 }
                 review_at = Instant::now() + REVIEW_INTERVAL;
-                down = state.availability.down.clone();
+                down = state.recorded_availability.down.clone();
             }
             baseline = state.baseline();
 
@@ -419,7 +424,7 @@ impl NodeStorage {
         let epoch = handover.as_ref().and_then(|handover| handover.epoch);
         let authorities = match &handover {
             Some(handover) if epoch.is_some() => storage_migration::rollback_candidates(volume, &local, handover),
-            Some(_) | None => vec![volume.authority],
+            Some(_) | None => vec![volume.authoritative_replica],
         };
 
         for (index, &authority) in authorities.iter().enumerate() {
@@ -428,8 +433,8 @@ impl NodeStorage {
                 size,
                 generation,
                 handover: handover.clone(),
-                authority,
-                prefer: local.clone(),
+                authoritative_replica: authority,
+                read_preference: local.clone(),
                 limits,
             };
             let set = self.watch_set(volume.id, generation, in_sync_set(volume));
@@ -444,7 +449,7 @@ impl NodeStorage {
 
         // There was no candidate to try.
         let reason = "it does not have the last lockstep epoch of its guest";
-        let reason = volume.set.iter().map(|replica| (*replica, reason.to_owned())).collect();
+        let reason = volume.in_sync.iter().map(|replica| (*replica, reason.to_owned())).collect();
         Err(VolumeStartError::NoReplica { volume: volume.name.clone(), reason })
     }
 
@@ -498,7 +503,7 @@ impl NodeStorage {
     fn secondary_needs(&self, state: &ClusterState, volume: &pollux_state::volume::Volume, replica: ReplicaId) -> bool {
         let node = state.node_of_replica(volume, replica);
         let has_another =
-            volume.set.iter().any(|other| *other != replica && state.node_of_replica(volume, *other) == node);
+            volume.in_sync.iter().any(|other| *other != replica && state.node_of_replica(volume, *other) == node);
         has_another && self.status(volume.id).is_some_and(|status| status.rollback_replicas.contains(&replica))
     }
 }
@@ -515,8 +520,8 @@ fn volume_at_generation(
 fn in_sync_set(volume: &pollux_state::volume::Volume) -> InSyncSet {
     let created = volume.replicas.iter().filter(|(_, replica)| replica.is_created);
     InSyncSet {
-        version: volume.version,
-        members: volume.set.clone(),
+        version: volume.set_version,
+        members: volume.in_sync.clone(),
         replicas: created.map(|(id, _)| *id).collect(),
         retiring: BTreeSet::new(),
     }
@@ -561,7 +566,7 @@ impl VolumeProvider for NodeStorage {
         let state = self.wait_for_vm_generation(vm, generation).await;
         let volume = state.volumes.get(&id).ok_or(VolumeUnavailable::Deleted(id))?;
         let is_current = state.vms.get(&vm).is_some_and(|vm| vm.generation == generation);
-        let may_write = is_current && volume.user == Some(vm) && state.writer(volume) == Some(self.inner.me);
+        let may_write = is_current && volume.attached_vm == Some(vm) && state.writer(volume) == Some(self.inner.me);
         if !may_write {
             return Err(VolumeUnavailable::NotTheWriter { name: volume.name.clone() });
         }

@@ -239,9 +239,9 @@ impl NodeStorage {
             volume: volume.id,
             replica: *id,
             size: volume.stored_bytes(),
-            clone_of: if replica.is_created { None } else { replica.copies },
+            clone_of: if replica.is_created { None } else { replica.cloned_from },
             created: replica.is_created,
-            failed: replica.failed.is_some(),
+            failed: replica.failure.is_some(),
             location,
         })
     }
@@ -304,7 +304,7 @@ impl NodeStorage {
     fn is_dispensable(&self, volume: VolumeId, replica: ReplicaId) -> bool {
         self.state().volumes.get(&volume).is_some_and(|volume| {
             let is_healthy = |id| volume.replicas.get(id).is_some_and(pollux_state::volume::Replica::is_healthy);
-            !is_healthy(&replica) && volume.set.iter().any(is_healthy)
+            !is_healthy(&replica) && volume.in_sync.iter().any(is_healthy)
         })
     }
 
@@ -352,7 +352,7 @@ impl NodeStorage {
             let is_wanted = state.volume_of_replica(replica).is_some()
                 || state.recycle_bin.has_replica(replica)
                 || state.images.cached.contains_key(&replica);
-            if is_wanted || !state.has_issued(replica) {
+            if is_wanted || !state.has_issued_replica_id(replica) {
                 continue;
             }
 
@@ -377,7 +377,7 @@ fn local_changes<'a>(state: &'a ClusterState, earlier: &Baseline, pool: PoolId) 
     let local = |volume: Option<&Volume>| {
         let volume = volume?;
         let (id, replica) = volume.replicas.iter().find(|(_, replica)| replica.pool == pool)?;
-        Some((*id, volume.stored_bytes(), replica.is_created, replica.failed.is_some()))
+        Some((*id, volume.stored_bytes(), replica.is_created, replica.failure.is_some()))
     };
     let mut changed = Vec::new();
     let mut has_removed = false;

@@ -51,9 +51,9 @@ impl NodeStorage {
         let state = self.state();
         let Some(volumes) = choose_oldest(&state, pool, sizes.as_deref(), bytes) else { return };
 
-        let trigger = Some(format!("pool {} needs the space", state.pool_location(pool)));
+        let automatic_reason = Some(format!("pool {} needs the space", state.pool_location(pool)));
         let command = RecycleBinCommand::Purge { vms: Vec::new(), volumes }.into();
-        self.inner.consensus.propose_until_applied(Proposal { trigger, ..self.proposal(command) }).await;
+        self.inner.consensus.propose_until_applied(Proposal { automatic_reason, ..self.proposal(command) }).await;
         // Deleting the files takes a moment.
         tokio::time::sleep(2 * CHECK_INTERVAL).await;
     }

@@ -90,7 +90,7 @@ impl FillState {
     /// The number of fetches up to which the background may begin more.
     fn background_limit(&self, source: &VolumeRestore) -> usize {
         // A restore test fetches only what its guest uses.
-        if source.test.is_some() || self.is_backing_off || self.is_flush_behind() {
+        if source.restore_test.is_some() || self.is_backing_off || self.is_flush_behind() {
             0
         } else if Instant::now() < self.guest_until {
             BACKGROUND_FETCHES_BESIDE_GUEST

@@ -48,7 +48,7 @@ pub struct ScrubSettings {
 impl ScrubSettings {
     /// These settings, with the rate that `volume` may use now.
     fn for_volume(self, state: &ClusterState, volume: &Volume) -> Self {
-        let is_scrubbed = |other: &&Volume| other.set.len() > 1 && state.writer(other).is_some();
+        let is_scrubbed = |other: &&Volume| other.in_sync.len() > 1 && state.writer(other).is_some();
         // The smallest of its shares in its pools counts.
         let mut bytes_per_s = self.bytes_per_s;
         for replica in volume.replicas.values() {
@@ -142,13 +142,17 @@ pub struct ReplicaComparisonSummary {
     /// Time of the last change, in milliseconds since 1970.
     pub at: u64,
     /// The kind of comparison: `verify` or `scrub`.
-    pub by: String,
+    #[serde(rename = "by")]
+    pub kind: String,
     /// True if the whole volume was compared. Otherwise the comparison continues, and has already found a difference.
-    pub whole: bool,
+    #[serde(rename = "whole")]
+    pub is_complete: bool,
     /// Bytes that were skipped.
-    pub left_out: u64,
+    #[serde(rename = "left_out")]
+    pub skipped_bytes: u64,
     /// Replicas that differ from the authority.
-    pub differs: Vec<ReplicaMismatchSummary>,
+    #[serde(rename = "differs")]
+    pub mismatches: Vec<ReplicaMismatchSummary>,
 }
 
 /// A replica that differs.
@@ -163,13 +167,19 @@ pub struct ReplicaMismatchSummary {
 }
 
 impl ReplicaComparisonSummary {
-    fn new(found: &ReplicaComparison, by: &str, whole: bool, at: UnixMs) -> Self {
+    fn new(found: &ReplicaComparison, by: &str, is_complete: bool, at: UnixMs) -> Self {
         let differing = found.mismatches.iter().map(|(replica, difference)| ReplicaMismatchSummary {
             replica: replica.0,
             bytes: difference.bytes,
             first: difference.ranges.first().map_or(0, |range| range.start),
         });
-        Self { at, by: by.to_owned(), whole, left_out: found.skipped_bytes(), differs: differing.collect() }
+        Self {
+            at,
+            kind: by.to_owned(),
+            is_complete,
+            skipped_bytes: found.skipped_bytes(),
+            mismatches: differing.collect(),
+        }
     }
 }
 
@@ -283,8 +293,8 @@ impl NodeStorage {
     /// Compares a part. `false`: that is not possible now.
     async fn scrub_part(&self, volume: &Volume, part: &Range<u64>, handle: &VolumeHandle) -> bool {
         let is_in_sync =
-            handle.status().borrow().replicas.iter().all(|replica| replica.healthy && replica.missing == 0);
-        let is_comparable = volume.set.len() > 1 && !volume.incomplete && is_in_sync;
+            handle.status().borrow().replicas.iter().all(|replica| replica.healthy && replica.missing_bytes == 0);
+        let is_comparable = volume.in_sync.len() > 1 && !volume.import_incomplete && is_in_sync;
         if !is_comparable || volume.migration_stage() == Some(StorageMigrationStage::Comparing) {
             return false;
         }
@@ -293,7 +303,7 @@ impl NodeStorage {
         };
 
         let started = self.inner.scrubs.now();
-        let compared = handle.compare_fully(part.clone(), (volume.authority, false), 1, |_| ()).await;
+        let compared = handle.compare_fully(part.clone(), (volume.authoritative_replica, false), 1, |_| ()).await;
         let Some(found) = compared else { return false };
         let differs: Vec<String> =
             found.mismatches.keys().map(|id| self.state().replica_location(volume, *id)).collect();
@@ -307,7 +317,7 @@ impl NodeStorage {
         }
 
         if mismatch {
-            let authority = self.state().replica_location(volume, volume.authority);
+            let authority = self.state().replica_location(volume, volume.authoritative_replica);
             tracing::error!(
                 volume = volume.name,
                 ?differs,
@@ -343,9 +353,9 @@ mod tests {
         let owner = Owner { node: NodeId(1), incarnation: Incarnation(1) };
         let mut state = ClusterState::default();
         let mut add = |id, pools: [u64; 2], gib: u64, is_used: bool| {
-            let holder = is_used.then_some(OfflineVolumeHold { owner, purpose: VolumeHoldPurpose::Export, since: 0 });
+            let hold = is_used.then_some(OfflineVolumeHold { owner, purpose: VolumeHoldPurpose::Export, since: 0 });
             let volume =
-                Volume { id: VolumeId(id), size: gib << 30, holder, ..pollux_fixtures::state::volume(&pools, &pools) };
+                Volume { id: VolumeId(id), size: gib << 30, hold, ..pollux_fixtures::state::volume(&pools, &pools) };
             state.volumes.insert(volume.id, volume);
         };
         (1..=6).for_each(|id| add(id, [1, 2], 1, true));

@@ -96,8 +96,8 @@ impl NodeStorage {
             return Err(ReplicaConnectError::NotCreated(name(), state.pool_location(record.pool)));
         }
         // The log would not take it into the set. This node keeps checking it.
-        let is_in_sync = volume.set.contains(&replica);
-        if !is_in_sync && let Some(reason) = &record.failed {
+        let is_in_sync = volume.in_sync.contains(&replica);
+        if !is_in_sync && let Some(reason) = &record.failure {
             return Err(ReplicaConnectError::Failed(name(), state.pool_location(record.pool), reason.clone()));
         }
 

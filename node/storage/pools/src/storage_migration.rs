@@ -37,10 +37,10 @@ struct ComparisonBehindCopy {
 impl ComparisonBehindCopy {
     /// True if nothing has happened to the volume's replicas since, except that the new one may have joined.
     fn is_valid_for(&self, now: &Volume) -> bool {
-        let identity = |volume: &Volume| (volume.generation, volume.size, volume.moving.map(|moving| moving.op));
-        let has_joined = now.moving.is_some_and(|moving| now.set.contains(&moving.to));
+        let identity = |volume: &Volume| (volume.generation, volume.size, volume.migration.map(|moving| moving.op));
+        let has_joined = now.migration.is_some_and(|moving| now.in_sync.contains(&moving.to));
         // Its joining accounts for exactly one version of the set.
-        identity(now) == identity(&self.volume) && now.version == self.volume.version + u64::from(has_joined)
+        identity(now) == identity(&self.volume) && now.set_version == self.volume.set_version + u64::from(has_joined)
     }
 }
 
@@ -97,11 +97,11 @@ fn blocks_drain(state: &ClusterState, volume: &Volume, moving: StorageMigration)
 /// A volume's migration, and the time until which its old replica is kept, if known. A VM migration keeps the old
 /// replica until it has ended.
 fn kept_until(state: &ClusterState, volume: &Volume) -> Option<(StorageMigration, UnixMs)> {
-    let moving = volume.moving?;
+    let moving = volume.migration?;
     let Some(StorageMigrationStage::VerifiedCopy { since }) = volume.migration_stage() else { return None };
     let operation = state.operations.get(&moving.op)?;
-    let keep_ms = match &operation.kind {
-        OperationKind::MoveVolume { keep_ms, .. } => *keep_ms,
+    let retention_ms = match &operation.kind {
+        OperationKind::MigrateVolume { retention_ms, .. } => *retention_ms,
         // A failed migration returns its volumes in the same way.
         OperationKind::Migrate { .. } if operation.ended.is_some() => 0,
         OperationKind::Migrate { .. }
@@ -110,7 +110,7 @@ fn kept_until(state: &ClusterState, volume: &Volume) -> Option<(StorageMigration
         | OperationKind::Balance => return None,
     };
     // `since` is by another host's clock, which may have been ahead.
-    let until = if keep_ms == 0 { 0 } else { since.saturating_add(keep_ms) };
+    let until = if retention_ms == 0 { 0 } else { since.saturating_add(retention_ms) };
     Some((moving, until))
 }
 
@@ -139,13 +139,14 @@ pub(super) fn retiring_replicas(
 /// comes last, because it is not yet compared or the migration can still be cancelled. The old one is omitted once it
 /// is retiring, if there is another; it stays until the secondary has an epoch without it.
 pub(super) fn secondary_replicas(state: &ClusterState, volume: &Volume, node: NodeId, now: UnixMs) -> Vec<ReplicaId> {
-    let on_node = volume.set.iter().copied().filter(|replica| state.node_of_replica(volume, *replica) == Some(node));
+    let on_node =
+        volume.in_sync.iter().copied().filter(|replica| state.node_of_replica(volume, *replica) == Some(node));
     let (retiring, _) = retiring_replicas(state, volume, now);
     let (leaving, mut staying): (Vec<_>, Vec<_>) = on_node.partition(|replica| retiring.contains(replica));
     if staying.is_empty() {
         return leaving;
     }
-    let is_new = |replica: &ReplicaId| volume.moving.is_some_and(|moving| moving.to == *replica);
+    let is_new = |replica: &ReplicaId| volume.migration.is_some_and(|moving| moving.to == *replica);
     staying.sort_by_key(is_new);
     staying
 }
@@ -160,7 +161,7 @@ pub(super) fn rollback_candidates(volume: &Volume, here: &[ReplicaId], handover:
         ([], Some(one)) => std::slice::from_ref(one),
         (all, _) => all,
     };
-    notified.iter().copied().filter(|replica| volume.set.contains(replica)).collect()
+    notified.iter().copied().filter(|replica| volume.in_sync.contains(replica)).collect()
 }
 
 /// The last proposal to end a migration. Its result depends only on the volume and the operation, so it is repeated
@@ -175,9 +176,9 @@ impl VolumeMoveFinishDedup {
     /// The request to make `now`, if any.
     fn due(&mut self, state: &ClusterState, volume: &Volume, now: UnixMs) -> Option<Command> {
         let (retiring, _) = retiring_replicas(state, volume, now);
-        let moving = volume.moving?;
+        let moving = volume.migration?;
         // The old replica leaves the in-sync set first, so that the mirror does not miss it.
-        if !retiring.contains(&moving.from) || volume.set.contains(&moving.from) {
+        if !retiring.contains(&moving.from) || volume.in_sync.contains(&moving.from) {
             return None;
         }
 
@@ -187,17 +188,17 @@ impl VolumeMoveFinishDedup {
             return None;
         }
         self.proposed_for = Some(current);
-        Some(Command::Volume(VolumeCommand::EndVolumeMove {
+        Some(Command::Volume(VolumeCommand::EndStorageMigration {
             volume: volume.id,
             op: moving.op,
-            version: volume.version,
+            version: volume.set_version,
         }))
     }
 }
 
 /// True if the volume still has the generation, and its set the version, that it had `before`.
 fn is_unchanged(state: &ClusterState, before: &Volume) -> bool {
-    volume_at_generation(state, before.id, before.generation).is_some_and(|now| now.version == before.version)
+    volume_at_generation(state, before.id, before.generation).is_some_and(|now| now.set_version == before.set_version)
 }
 
 /// A description of the first difference that a comparison has found, if any.
@@ -206,17 +207,17 @@ fn describe_mismatch(state: &ClusterState, volume: &Volume, found: &ReplicaCompa
     let first = first_ranges.map(|range| range.start).min()?;
     let differs: Vec<String> = found.mismatches.keys().map(|id| state.replica_location(volume, *id)).collect();
     let differs = differs.join(", ");
-    let authority = state.replica_location(volume, volume.authority);
+    let authority = state.replica_location(volume, volume.authoritative_replica);
     Some(format!("{differs} differs from {authority} at byte {first}"))
 }
 
 fn copied_bytes(handle: &VolumeHandle, to: ReplicaId) -> u64 {
-    handle.status().borrow().replicas.iter().find(|replica| replica.id == to).map_or(0, |replica| replica.copied)
+    handle.status().borrow().replicas.iter().find(|replica| replica.id == to).map_or(0, |replica| replica.copied_bytes)
 }
 
 /// True if the volume needs a writer at `now`: to resync a replica, compare replicas, end a migration or restore data.
 fn needs_writer(state: &ClusterState, volume: &Volume, now: UnixMs) -> bool {
-    let needs_resync = volume.replicas.iter().any(|(id, replica)| replica.is_healthy() && !volume.set.contains(id));
+    let needs_resync = volume.replicas.iter().any(|(id, replica)| replica.is_healthy() && !volume.in_sync.contains(id));
     let migrating = match volume.migration_stage() {
         Some(StorageMigrationStage::Comparing) => true,
         Some(StorageMigrationStage::VerifiedCopy { .. }) => {
@@ -225,9 +226,9 @@ fn needs_writer(state: &ClusterState, volume: &Volume, now: UnixMs) -> bool {
         Some(StorageMigrationStage::Copying) | None => false,
     };
     // Its VM is created a moment later, which would end the hold.
-    let is_placed = volume.user.is_some() || now.abs_diff(volume.created) > RESTORE_VM_MS_MAX;
-    let restoring = is_placed && volume.restore.as_ref().is_some_and(|restore| restore.test.is_none());
-    (needs_resync || migrating || restoring) && !volume.incomplete
+    let is_placed = volume.attached_vm.is_some() || now.abs_diff(volume.created_at) > RESTORE_VM_MS_MAX;
+    let restoring = is_placed && volume.restore.as_ref().is_some_and(|restore| restore.restore_test.is_none());
+    (needs_resync || migrating || restoring) && !volume.import_incomplete
 }
 
 impl NodeStorage {
@@ -241,13 +242,13 @@ impl NodeStorage {
             let state = applied.state();
             let Some(volume) = volume_at_generation(&state, id, generation) else { return };
 
-            let limit = volume.moving.and_then(|moving| bandwidth(&state, moving));
+            let limit = volume.migration.and_then(|moving| bandwidth(&state, moving));
             if limit != applied_limit {
                 handle.set_resync_limit(limit).await;
                 applied_limit = limit;
             }
             // No user waits for a rebuild, so it gives way to the guest.
-            let is_filling = volume.replicas.values().any(|replica| replica.filling);
+            let is_filling = volume.replicas.values().any(|replica| replica.is_filling);
             let is_rebuilding = is_filling && state.rebuild_of(id).is_some();
             if is_rebuilding != was_rebuilding {
                 handle.set_background_copy(is_rebuilding).await;
@@ -274,7 +275,7 @@ impl NodeStorage {
             progress.early = None;
         }
 
-        let moving = volume.moving?;
+        let moving = volume.migration?;
         match volume.migration_stage()? {
             StorageMigrationStage::Copying => {
                 if progress.early.is_none() {
@@ -290,14 +291,14 @@ impl NodeStorage {
                 Some(Duration::from_millis(RETRY_MS))
             }
             StorageMigrationStage::Comparing => {
-                if progress.compared == Some((moving.op, volume.version)) {
+                if progress.compared == Some((moving.op, volume.set_version)) {
                     return None;
                 }
                 let is_reported = self.compare(state, volume, moving, handle, progress.early.take()).await;
                 if !is_reported {
                     return Some(Duration::from_millis(RETRY_MS));
                 }
-                progress.compared = Some((moving.op, volume.version));
+                progress.compared = Some((moving.op, volume.set_version));
                 None
             }
             StorageMigrationStage::VerifiedCopy { .. } if kept_until(state, volume).is_some() => {
@@ -318,7 +319,7 @@ impl NodeStorage {
         handle: &VolumeHandle,
         finish: &mut VolumeMoveFinishDedup,
     ) -> Option<Duration> {
-        handle.prefer(vec![moving.to]).await;
+        handle.set_read_preference(vec![moving.to]).await;
         let (_, kept_for) = retiring_replicas(state, volume, self.inner.wall.now());
         if let Some(command) = finish.due(state, volume, self.inner.wall.now()) {
             failpoints::at(failpoints::Failpoint::VolumeEnd).await;
@@ -339,7 +340,7 @@ impl NodeStorage {
         let this = self.clone();
         let handle = handle.clone();
         let id = volume.id;
-        let authority = volume.authority;
+        let authority = volume.authoritative_replica;
         self.spawn(async move {
             let compare = async {
                 let _guard = this.inner.compare_locks.lock(id, ReplicaComparePurpose::Migration).await;
@@ -366,7 +367,7 @@ impl NodeStorage {
         failpoints::at(failpoints::Failpoint::VolumeCompare).await;
         let asked = Instant::now();
         let begun = self.inner.wall.now();
-        let accepted = state.operations.get(&moving.op).map_or(begun, |operation| operation.started);
+        let accepted = state.operations.get(&moving.op).map_or(begun, |operation| operation.accepted_at);
         let copied = copied_bytes(handle, moving.to);
 
         let compare = async {
@@ -377,7 +378,9 @@ impl NodeStorage {
             }
             // A running comparison would find the same. Wait for it rather than restart it.
             let _guard = self.inner.compare_locks.lock(volume.id, ReplicaComparePurpose::Migration).await;
-            handle.compare_fully(0..volume.stored_bytes(), (volume.authority, false), ROUNDS_MAX, |_| ()).await
+            handle
+                .compare_fully(0..volume.stored_bytes(), (volume.authoritative_replica, false), ROUNDS_MAX, |_| ())
+                .await
         };
         let found = tokio::select! {
             biased;
@@ -400,11 +403,11 @@ impl NodeStorage {
             ReplicaDigestComparison::Equal(ReplicaCopyReport { copied_bytes: copied, copy_ms, compare_ms })
         };
 
-        let command = Command::Volume(VolumeCommand::Compared {
+        let command = Command::Volume(VolumeCommand::RecordComparison {
             volume: volume.id,
             op: moving.op,
             generation: volume.generation,
-            version: volume.version,
+            version: volume.set_version,
             comparison,
         });
         if let pollux_state::ApplyOutcome::Refused(why) = self.propose(command).await {
@@ -424,7 +427,7 @@ impl NodeStorage {
     pub(super) fn maintain_if_idle(&self, state: &ClusterState, volume: &Volume) {
         let wanted = needs_writer(state, volume, self.inner.wall.now())
             && state.idle_volume_maintainer(volume) == Some(self.inner.me.node)
-            && state.is_unattended(volume)
+            && state.has_replaceable_writer(volume)
             && volume.pending_replicas().next().is_none();
         if !wanted {
             return;
@@ -493,21 +496,29 @@ mod tests {
 
     /// A volume whose new replica was found equal, and whose old one has left the set.
     fn migrated() -> (ClusterState, Volume) {
-        let kept = Some(VolumeMoveRetention { since: 0, report: ReplicaCopyReport::default() });
-        let moving = Some(StorageMigration { op: OP, from: OLD, to: NEW, kept });
-        let moved = Volume { version: 5, moving, ..volume(&[OLD.0, NEW.0], &[NEW.0]) };
-        let kind = OperationKind::MoveVolume {
+        let verified = Some(VolumeMoveRetention { since: 0, report: ReplicaCopyReport::default() });
+        let migration = Some(StorageMigration { op: OP, from: OLD, to: NEW, verified });
+        let moved = Volume { set_version: 5, migration, ..volume(&[OLD.0, NEW.0], &[NEW.0]) };
+        let kind = OperationKind::MigrateVolume {
             volume: moved.id,
             volume_name: moved.name.clone(),
             from: OLD,
             to: NEW,
-            from_place: "n1:fast".into(),
-            to_place: "n2:fast".into(),
-            keep_ms: 0,
+            from_location: "n1:fast".into(),
+            to_location: "n2:fast".into(),
+            retention_ms: 0,
             bandwidth: Some(1_000_000),
         };
-        let operation =
-            Operation { id: OP, kind, cancel: false, index: 1, started: 0, begun: Some(0), ended: None, trigger: None };
+        let operation = Operation {
+            id: OP,
+            kind,
+            cancel_requested: false,
+            accepted_index: 1,
+            accepted_at: 0,
+            dequeued_at: Some(0),
+            ended: None,
+            automatic_reason: None,
+        };
         let mut state = ClusterState::default();
         state.operations.insert(OP, operation);
         (state, moved)
@@ -517,15 +528,15 @@ mod tests {
     fn rejected_proposal_is_retried_only_after_a_change() {
         let (state, mut moved) = migrated();
         let mut finish = VolumeMoveFinishDedup::default();
-        let asked = Some(Command::Volume(VolumeCommand::EndVolumeMove { volume: moved.id, op: OP, version: 5 }));
+        let asked = Some(Command::Volume(VolumeCommand::EndStorageMigration { volume: moved.id, op: OP, version: 5 }));
         assert_eq!(finish.due(&state, &moved, NOW), asked);
         // The log refused it, and makes unrelated decisions.
         assert!((0..100).all(|_| finish.due(&state, &moved, NOW).is_none()));
 
         // The new replica fails, and recovers.
-        moved.replicas.entry(NEW).and_modify(|replica| replica.failed = Some("the disk is broken".into()));
+        moved.replicas.entry(NEW).and_modify(|replica| replica.failure = Some("the disk is broken".into()));
         assert_eq!(finish.due(&state, &moved, NOW), asked);
-        moved.replicas.entry(NEW).and_modify(|replica| replica.failed = None);
+        moved.replicas.entry(NEW).and_modify(|replica| replica.failure = None);
         assert_eq!(finish.due(&state, &moved, NOW), asked);
         assert_eq!(finish.due(&state, &moved, NOW), None);
     }
@@ -533,8 +544,8 @@ mod tests {
     #[test]
     fn old_replica_does_not_wait_for_a_clock_that_was_ahead() {
         let (state, mut moved) = migrated();
-        let kept = Some(VolumeMoveRetention { since: NOW + 3_600_000, report: ReplicaCopyReport::default() });
-        moved.moving = Some(StorageMigration { op: OP, from: OLD, to: NEW, kept });
+        let verified = Some(VolumeMoveRetention { since: NOW + 3_600_000, report: ReplicaCopyReport::default() });
+        moved.migration = Some(StorageMigration { op: OP, from: OLD, to: NEW, verified });
         assert_eq!(retiring_replicas(&state, &moved, NOW), ([OLD].into(), None));
         assert!(needs_writer(&state, &Volume { replicas: volume(&[NEW.0], &[NEW.0]).replicas, ..moved }, NOW));
     }
@@ -548,26 +559,26 @@ mod tests {
             let path = format!("/p{id}");
             state.pools.insert(PoolId(id), Pool { id: PoolId(id), node, name, path, since: 0 });
         }
-        moved.set.insert(OLD);
+        moved.in_sync.insert(OLD);
         assert_eq!(secondary_replicas(&state, &moved, secondary, NOW), [NEW], "the old one goes now");
         assert!(secondary_replicas(&state, &moved, NodeId(3), NOW).is_empty());
 
         // Its user wanted the old one to be kept for a while.
         for id in state.operations.clone().keys() {
             let operation = state.operations.get_mut(id).expect("it is there");
-            let OperationKind::MoveVolume { keep_ms, .. } = &mut operation.kind else {
+            let OperationKind::MigrateVolume { retention_ms, .. } = &mut operation.kind else {
                 panic!("it is a storage migration")
             };
-            *keep_ms = u64::MAX;
+            *retention_ms = u64::MAX;
         }
         assert_eq!(secondary_replicas(&state, &moved, secondary, NOW), [OLD, NEW], "the migration can be cancelled");
 
         // The newer of two replicas there moves to another node.
         let (other, _) = migrated();
         state.operations = other.operations;
-        moved = Volume { set: [OLD, NEW, ReplicaId(3)].into(), ..volume(&[1, 2, 3], &[1]) };
-        let kept = Some(VolumeMoveRetention { since: 0, report: ReplicaCopyReport::default() });
-        moved.moving = Some(StorageMigration { op: OP, from: NEW, to: ReplicaId(3), kept });
+        moved = Volume { in_sync: [OLD, NEW, ReplicaId(3)].into(), ..volume(&[1, 2, 3], &[1]) };
+        let verified = Some(VolumeMoveRetention { since: 0, report: ReplicaCopyReport::default() });
+        moved.migration = Some(StorageMigration { op: OP, from: NEW, to: ReplicaId(3), verified });
         assert_eq!(secondary_replicas(&state, &moved, secondary, NOW), [OLD]);
     }
 
@@ -607,13 +618,13 @@ mod tests {
     #[test]
     fn migration_bandwidth_limits_the_copy() {
         let (state, moved) = migrated();
-        assert_eq!(moved.moving.and_then(|moving| bandwidth(&state, moving)), Some(1_000_000));
+        assert_eq!(moved.migration.and_then(|moving| bandwidth(&state, moving)), Some(1_000_000));
     }
 
     #[test]
     fn finish_waits_for_the_old_replica_to_leave() {
         let (state, mut moved) = migrated();
-        moved.set.insert(OLD);
+        moved.in_sync.insert(OLD);
         assert_eq!(VolumeMoveFinishDedup::default().due(&state, &moved, NOW), None);
     }
 }

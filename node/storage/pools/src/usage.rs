@@ -59,14 +59,14 @@ pub struct PoolCapacity {
     pub used: u64,
     /// Size of the largest volume that its file system can hold, in bytes; `None`: its daemon is older and does not
     /// report it.
-    #[serde(default)]
-    pub file_max: Option<u64>,
+    #[serde(rename = "file_max", default)]
+    pub volume_bytes_max: Option<u64>,
     /// True if it is in the host's memory.
     #[serde(default)]
     pub in_memory: bool,
     /// True if snapshots can be taken of replicas in it.
-    #[serde(default)]
-    pub shares: bool,
+    #[serde(rename = "shares", default)]
+    pub supports_snapshots: bool,
     /// Space that each replica occupies, in bytes.
     #[serde(default)]
     pub replicas: Vec<(ReplicaId, u64)>,
@@ -101,7 +101,7 @@ impl ExpectedPoolContent {
         let id = pool.id;
         let deleted = state.recycle_bin.volumes_in(id).map(|deleted| &deleted.object);
         let mut replicas = state.volumes_in(id).chain(deleted).flat_map(|volume| volume.replicas.values());
-        let has_clones = replicas.any(|replica| replica.pool == id && replica.copies.is_some());
+        let has_clones = replicas.any(|replica| replica.pool == id && replica.cloned_from.is_some());
 
         let healthy_replicas = state
             .volumes_in(id)
@@ -174,8 +174,8 @@ impl NodeStorage {
             free: usage.free.saturating_add(reclaimable).min(usage.capacity),
             used: used - reclaimable,
             in_memory: usage.in_memory,
-            shares: usage.reflinks,
-            file_max: Some(usage.file_max),
+            supports_snapshots: usage.reflinks,
+            volume_bytes_max: Some(usage.file_max),
             replicas: replicas.collect(),
         })
     }

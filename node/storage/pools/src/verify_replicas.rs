@@ -42,7 +42,7 @@ pub enum VolumeVerifyStep {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VolumeVerifyResult {
     /// The authoritative replica.
-    pub authority: ReplicaId,
+    pub authoritative_replica: ReplicaId,
     /// The replicas that were in the set from the beginning to the end.
     pub compared: BTreeSet<ReplicaId>,
     /// The findings.
@@ -90,10 +90,10 @@ pub enum VolumeVerifyError {
 
 /// Returns an error if the volume has only one in-sync replica.
 fn check_redundant(state: &ClusterState, volume: &Volume) -> Result<(), VolumeVerifyError> {
-    if volume.set.len() > 1 {
+    if volume.in_sync.len() > 1 {
         return Ok(());
     }
-    let Some(only) = volume.set.first() else { return Ok(()) };
+    let Some(only) = volume.in_sync.first() else { return Ok(()) };
     Err(VolumeVerifyError::SingleReplica {
         volume: volume.name.clone(),
         location: state.replica_location(volume, *only),
@@ -141,7 +141,7 @@ impl NodeStorage {
             check_redundant(&state, volume)?;
 
             // A writer from an earlier incarnation of its daemon counts as none.
-            let writer = state.writer(volume).filter(|writer| state.is_current(*writer));
+            let writer = state.writer(volume).filter(|writer| state.is_current_incarnation(*writer));
             let verified = match writer {
                 Some(writer) if writer == self.inner.me => match self.handle(id) {
                     Some(handle) => self.verify_with(volume, &handle, repair, &on_progress).await?,
@@ -204,14 +204,16 @@ impl NodeStorage {
         on_progress: &impl Fn(VolumeVerifyStep, &ReplicaComparison),
     ) -> Result<Option<VolumeVerifyResult>, VolumeVerifyError> {
         let range = 0..volume.stored_bytes();
-        let authority = volume.authority;
+        let authoritative_replica = volume.authoritative_replica;
         let comparing = async {
             let report = |now: &ReplicaComparison| on_progress(VolumeVerifyStep::Comparing, now);
-            let found = handle.compare_fully(range.clone(), (authority, repair), ROUNDS_MAX, report).await?;
+            let found =
+                handle.compare_fully(range.clone(), (authoritative_replica, repair), ROUNDS_MAX, report).await?;
             let mut after_repair = None;
             if repair && !found.mismatches.is_empty() {
                 let report = |now: &ReplicaComparison| on_progress(VolumeVerifyStep::ComparingAgain, now);
-                after_repair = Some(handle.compare_fully(range, (authority, false), ROUNDS_MAX, report).await?);
+                after_repair =
+                    Some(handle.compare_fully(range, (authoritative_replica, false), ROUNDS_MAX, report).await?);
             }
             Some((found, after_repair))
         };
@@ -224,12 +226,12 @@ impl NodeStorage {
         // The result applies only to the replicas that were in the set from the beginning to the end.
         let state = self.state();
         let now = state.volumes.get(&volume.id).ok_or(VolumeVerifyError::NotFound(volume.id))?;
-        let compared: BTreeSet<ReplicaId> = volume.set.intersection(&now.set).copied().collect();
+        let compared: BTreeSet<ReplicaId> = volume.in_sync.intersection(&now.in_sync).copied().collect();
         if compared.len() < 2 {
             check_redundant(&state, now)?;
         }
         self.report_comparison(volume, after_repair.as_ref().unwrap_or(&found), true).await;
-        Ok(Some(VolumeVerifyResult { authority, compared, found, after_repair }))
+        Ok(Some(VolumeVerifyResult { authoritative_replica, compared, found, after_repair }))
     }
 
     /// Records in the log that replicas differ or, after a `whole` comparison, that they no longer do. A rebuild must
@@ -245,10 +247,10 @@ impl NodeStorage {
         let is_news = if replicas.is_empty() {
             // Only a comparison of every byte, on every replica that differed, clears a mismatch.
             let is_complete = whole && found.skipped_bytes() == 0;
-            now.has_mismatch() && is_complete && now.mismatched.is_subset(&compared.set)
+            now.has_mismatch() && is_complete && now.mismatched.is_subset(&compared.in_sync)
         } else {
             // The authority may be the wrong one.
-            replicas.insert(compared.authority);
+            replicas.insert(compared.authoritative_replica);
             !replicas.is_subset(&now.mismatched)
         };
         if !is_news {
@@ -258,7 +260,7 @@ impl NodeStorage {
         let command = VolumeCommand::ReportMismatch {
             volume: now.id,
             generation: compared.generation,
-            version: now.version,
+            version: now.set_version,
             replicas,
         };
         let outcome =

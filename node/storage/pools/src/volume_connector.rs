@@ -64,7 +64,7 @@ impl ReplicaConnector for VolumeConnector {
             let ApplyOutcome::Refused(why) = storage.propose(command).await else { return };
             // The set shows the change that made this one void, or will; or another writer has taken over.
             tracing::info!(%volume, %why, "the cluster refused a change of the in-sync set");
-            if matches!(why, Refusal::VolumeGeneration { .. })
+            if matches!(why, Refusal::StaleVolumeGeneration { .. })
                 && let Some(handle) = storage.handle(volume)
                 && handle.generation() == generation
             {
@@ -116,11 +116,11 @@ impl NodeStorage {
 
         // After a rewind, no volume starts from a replica that was not rewound (safety rule 13). With an epoch, a
         // replica of this node can still be rewound from memory.
-        let is_ahead = volume.rewind.as_ref().is_some_and(|rewind| rewind.ahead.contains(&claim.replica));
+        let is_ahead = volume.rewind.as_ref().is_some_and(|rewind| rewind.members_ahead.contains(&claim.replica));
         if is_ahead && epoch.is_none() {
             return Err(ReplicaConnectError::Diverged);
         }
-        if !volume.set.contains(&claim.replica) {
+        if !volume.in_sync.contains(&claim.replica) {
             failpoints::at(failpoints::Failpoint::VolumeReach).await;
         }
 
@@ -141,9 +141,9 @@ impl NodeStorage {
         Proposal {
             user: None,
             scope: None,
-            trigger: None,
+            automatic_reason: None,
             id: self.inner.minter.next_id(),
-            by: self.inner.me.node,
+            proposer: self.inner.me.node,
             at: self.inner.wall.now(),
             command,
         }

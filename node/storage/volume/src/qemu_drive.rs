@@ -159,7 +159,7 @@ impl DriveHandle {
     }
 
     /// The guest is paused and about to be saved. Saving must succeed even if another node has become the writer.
-    pub fn saving_guest(&self) {
+    pub fn prepare_for_guest_save(&self) {
         self.shared.saving_guest.store(true, Ordering::Release);
     }
 

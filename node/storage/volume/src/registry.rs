@@ -168,7 +168,7 @@ impl ReplicaRegistry {
 
         entry.admit(claim, location).await?;
         entry.finish_rewind(claim, location).await?;
-        let written = Some(entry.shared.written());
+        let written_generation = Some(entry.shared.written());
 
         // Only the first session of a generation may roll back. After it, the guest has continued on this data.
         if entry.undo_generation < claim.generation {
@@ -185,7 +185,7 @@ impl ReplicaRegistry {
         let slot = ReplicaServerSessionHold::new(*claim, server, self.inner.tasks.clone());
         entry.slot = Some(Arc::clone(&slot));
         let client = LocalReplica::new(slot);
-        Ok(OpenedReplicaSession { client, dirty_map, boot_id: self.boot_id_in(&location.pool), written })
+        Ok(OpenedReplicaSession { client, dirty_map, boot_id: self.boot_id_in(&location.pool), written_generation })
     }
 
     /// The boot ID for the replicas in `pool`. A file system that fails loses its unflushed writes just as in a reboot,

@@ -176,7 +176,12 @@ impl ReplicaRegistry {
             entry.slot = Some(slot.clone());
         }
         let dirty_map = pollux_mirror::ReplicaDirtyBitmaps::default();
-        Some(OpenedReplicaSession { client: LocalReplica::new(slot), dirty_map, boot_id: String::new(), written: None })
+        Some(OpenedReplicaSession {
+            client: LocalReplica::new(slot),
+            dirty_map,
+            boot_id: String::new(),
+            written_generation: None,
+        })
     }
 }
 
@@ -389,7 +394,9 @@ async fn blocks_after_a_takeover(as_of: Option<u64>) -> [u8; 4] {
 async fn with_half_an_epoch() -> ReplicaRegistryFixture {
     let fixture = ReplicaRegistryFixture::new(None);
     let mut owner = fixture.open(&claim(1, 5)).await.unwrap();
-    let epoch = |ended| ReplicaOp::Epoch(Some(pollux_mirror::EpochBoundary { pair: 1, ended, safe: 0 }));
+    let epoch = |ended_epoch| {
+        ReplicaOp::Epoch(Some(pollux_mirror::EpochBoundary { pair_number: 1, ended_epoch, acknowledged_epoch: 0 }))
+    };
     request(&mut owner, WRITE, 0..8192, 1).await;
     request(&mut owner, epoch(1), 0..0, 0).await;
     request(&mut owner, WRITE, 0..4096, 2).await;

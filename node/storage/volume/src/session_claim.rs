@@ -64,7 +64,7 @@ pub struct OpenedReplicaSession<S> {
     pub boot_id: String,
     /// The highest generation under which a guest may have written to it. `None`: its node runs an older version, which
     /// does not say.
-    pub written: Option<Generation>,
+    pub written_generation: Option<Generation>,
 }
 
 /// Admits sessions of other nodes. The daemon implements this, since it knows the replicated state.

@@ -75,7 +75,7 @@ async fn every_operation_works_remotely() {
 async fn next_session_gets_the_changed_blocks() {
     let (a, b) = pair();
     let mut client = RemoteReplica::open(&a.endpoint, &b.to(), &claim(1, 1)).await.unwrap().client;
-    let id = ChangeId { target: 1, point: 2 };
+    let id = ChangeId { target: 1, nonce: 2 };
     let track = ReplicaOp::TrackChanges(ChangedBlocksUpdate::Set(id, VolumeChunkSet::default()));
     request(&mut client, (track, Vec::new()), 0..0).await.unwrap();
     request(&mut client, write(&pattern(512, 1), true), MIB..MIB + 512).await.unwrap();

@@ -213,10 +213,18 @@ impl VolumeFixture {
             *generation
         };
         let limits = MirrorLimits { lag_ms: 500, io_timeout_ms: 3_000, ..MirrorLimits::default() };
-        let authority = *self.inner.authority.lock().unwrap();
+        let authoritative_replica = *self.inner.authority.lock().unwrap();
         let name = "data".into();
-        let prefer = vec![R1];
-        let plan = VolumeStartParams { name, size: SIZE, generation, handover, authority, prefer, limits };
+        let read_preference = vec![R1];
+        let plan = VolumeStartParams {
+            name,
+            size: SIZE,
+            generation,
+            handover,
+            authoritative_replica,
+            read_preference,
+            limits,
+        };
         let connector = TestReplicaConnector(Arc::clone(&self.inner), generation);
         Volume::start(plan, Arc::new(connector), self.inner.set.subscribe()).await
     }
@@ -337,7 +345,7 @@ async fn unreachable_replica_is_evicted_then_resynced() {
     fixture.cut([]);
     poll_until(&mut volume, "R2 in the set again", || fixture.members() == [R1, R2].into()).await;
     write(&mut volume, 16 << 20, 3, 4096).await.unwrap();
-    let is_in_sync = || handle.status().borrow().replicas.iter().all(|it| it.healthy && it.missing == 0);
+    let is_in_sync = || handle.status().borrow().replicas.iter().all(|it| it.healthy && it.missing_bytes == 0);
     poll_until(&mut volume, "the status", is_in_sync).await;
     drop(volume);
     assert_eq!(fixture.bytes_of(R1), fixture.bytes_of(R2));
@@ -378,7 +386,7 @@ async fn abandoned_comparison_is_stopped() {
         handle.compare(0..SIZE, R1, false).await.expect("it is in use")
     };
     let progress = poll_while(&mut volume, comparing).await;
-    poll_until(&mut volume, "the first piece", || progress.borrow().reached > 0).await;
+    poll_until(&mut volume, "the first piece", || progress.borrow().compared_up_to > 0).await;
     drop(progress);
     // One piece may be in flight; more of the remaining 64 would follow.
     let before = digests();
@@ -462,7 +470,7 @@ async fn io_fails_until_a_replica_is_reachable() {
     let error = write(&mut volume, 0, 1, 4096).await.unwrap_err();
     assert!(matches!(error, DiskError::Io { .. }), "{error:?}");
     assert_eq!(fixture.members(), [R1, R2].into(), "no replica is evicted unless another can record it");
-    assert!(handle.status().borrow().stopped.is_none());
+    assert!(handle.status().borrow().stop_reason.is_none());
     fixture.cut([]);
     let since = Instant::now();
     while write(&mut volume, 0, 1, 4096).await.is_err() {
@@ -491,7 +499,7 @@ async fn handover_needs_no_resync_or_eviction() {
     let (mut next, status) = fixture.start_after(Some(handover)).await.expect("it starts");
     assert_eq!(read(&mut next, 65_536, 4096).await, vec![2; 4096]);
     write(&mut next, 0, 3, 4096).await.unwrap();
-    assert!(status.status().borrow().replicas.iter().all(|it| it.healthy && it.missing == 0));
+    assert!(status.status().borrow().replicas.iter().all(|it| it.healthy && it.missing_bytes == 0));
     assert!(fixture.inner.proposals.lock().unwrap().is_empty(), "no set change was proposed");
     drop((volume, next));
     assert_eq!(fixture.bytes_of(R1), fixture.bytes_of(R2));
@@ -501,7 +509,8 @@ async fn handover_needs_no_resync_or_eviction() {
 #[tokio::test]
 async fn a_replica_that_missed_writes_in_lockstep_stays_outside_while_an_epoch_names_it() {
     let (fixture, mut volume, handle) = running().await;
-    let epoch = |ended, safe| Some(EpochBoundary { pair: 1, ended, safe });
+    let epoch =
+        |ended_epoch, acknowledged_epoch| Some(EpochBoundary { pair_number: 1, ended_epoch, acknowledged_epoch });
     assert_eq!(poll_while(&mut volume, handle.end_epoch(vec![R1, R2], epoch(1, 0))).await, [R1, R2]);
     fixture.cut([R2]);
     write(&mut volume, 0, 1, 4096).await.unwrap();
@@ -543,7 +552,7 @@ async fn hand_back_without_writes_needs_no_resync() {
     drop(fixture.start_after(Some(handover.clone())).await.expect("the target can use it"));
     let (mut back, handle) = fixture.start_after(Some(handover)).await.expect("nobody wrote to it");
     write(&mut back, 0, 2, 4096).await.unwrap();
-    assert!(handle.status().borrow().replicas.iter().all(|it| it.healthy && it.missing == 0));
+    assert!(handle.status().borrow().replicas.iter().all(|it| it.healthy && it.missing_bytes == 0));
     assert!(fixture.inner.proposals.lock().unwrap().is_empty(), "nobody had to leave the set");
 }
 
@@ -596,7 +605,7 @@ async fn writing_guest_resumes_after_failed_takeover() {
     assert!(matches!(held, Err(DiskError::Fenced)), "R2 cannot leave, and the device keeps the write: {held:?}");
     assert!(perform(&mut drive, DiskOp::Flush).await.is_err(), "the guest would assume that its writes are stable");
 
-    to.saving_guest();
+    to.prepare_for_guest_save();
     perform(&mut drive, DiskOp::Flush).await.expect("QEMU saves no guest whose disks it cannot flush");
     let handover = poll_while(&mut drive, handle.hand_over()).await.expect("it is in use");
     drop(drive);
@@ -623,7 +632,7 @@ async fn corrupt_replica_is_detected_and_repaired() {
     perform(&mut volume, DiskOp::Flush).await.unwrap();
     let compared =
         poll_while(&mut volume, handle.compare_fully(0..SIZE, (R1, false), 3, |_| ())).await.expect("in use");
-    assert_eq!((compared.reached, compared.mismatches.len(), compared.skipped_bytes()), (SIZE, 0, 0));
+    assert_eq!((compared.compared_up_to, compared.mismatches.len(), compared.skipped_bytes()), (SIZE, 0, 0));
 
     std::fs::File::options().write(true).open(fixture.data(R2)).unwrap().write_all_at(&[9; 16], 32_768).unwrap();
     let found = poll_while(&mut volume, handle.compare_fully(0..SIZE, (R1, false), 3, |_| ())).await.expect("in use");
@@ -719,7 +728,7 @@ async fn bandwidth_budget_limits_remote_resync_but_not_guest_io() {
     assert_eq!(fixture.members(), [R1].into());
     assert_eq!(fixture.inner.grant_requests.load(Ordering::Relaxed), 0, "nobody is there to copy to");
 
-    let missing = || handle.status().borrow().replicas.iter().find(|it| it.id == R2).map_or(0, |it| it.missing);
+    let missing = || handle.status().borrow().replicas.iter().find(|it| it.id == R2).map_or(0, |it| it.missing_bytes);
     fixture.inner.budget.send_replace(Some(2 << 20));
     fixture.cut([]);
     poll_until(&mut volume, "the budget to be used up", || *fixture.inner.budget.borrow() == Some(0)).await;

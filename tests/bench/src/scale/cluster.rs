@@ -142,7 +142,7 @@ impl<'a> LargeCluster<'a> {
         let created = stream::iter(0..vms as usize).map(|number| self.create_running_vm(number, template, &pools));
         created.buffer_unordered(CREATIONS_MAX).try_collect::<()>().await?;
 
-        self.wait_for("all VMs to run", |state| running(state).all(|vm| vm.leased)).await?;
+        self.wait_for("all VMs to run", |state| running(state).all(|vm| vm.committed_to_lease)).await?;
         self.wait_healthy().await?;
         let listed = self.leader_api().await?.vms().await?;
         let reported = listed.iter().filter(|vm| vm.runtime == pollux_api::VmRunStateView::Running).count();
@@ -183,8 +183,9 @@ impl<'a> LargeCluster<'a> {
 
         let created =
             home.commit(Command::CreateVm { spec, home: home.node, desired: DesiredVmState::Running }).await?;
-        let ApplyOutcome::Created(vm) = created else { bail!("unexpected outcome of creating a VM: {created:?}") };
-        let protect = VmCommand::Protect { vm, protection: Protection::Restart, policy: LockstepPolicy::default() };
+        let ApplyOutcome::VmCreated(vm) = created else { bail!("unexpected outcome of creating a VM: {created:?}") };
+        let protect =
+            VmCommand::SetProtection { vm, protection: Protection::Restart, policy: LockstepPolicy::default() };
         retry("its replicas", async || home.commit(protect.clone().into()).await).await.map(drop)
     }
 

@@ -36,7 +36,7 @@ pub(super) async fn power_cut(cluster: &LargeCluster<'_>) -> Result<Vec<Figure>>
         host.power_on();
     }
     // An owner that was current before the power cut is an old incarnation.
-    let is_claimed = |vm: &Vm| vm.phase.owner().is_some_and(|owner| !before.is_current(owner));
+    let is_claimed = |vm: &Vm| vm.phase.owner().is_some_and(|owner| !before.is_current_incarnation(owner));
     cluster.wait_for("all VMs to be claimed", |state| running(state).all(is_claimed)).await?;
     let claimed = started.elapsed();
 

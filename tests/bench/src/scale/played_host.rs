@@ -126,11 +126,11 @@ impl PlayedHost {
         let is_claim = matches!(command, Command::Vm(VmCommand::Claim { .. }));
         let proposal = Proposal {
             id: OpId(rand::random()),
-            by: self.node,
+            proposer: self.node,
             at: now_ms(),
             user: None,
             scope: None,
-            trigger: None,
+            automatic_reason: None,
             command,
         };
         let applied = loop {
@@ -143,7 +143,7 @@ impl PlayedHost {
 
         // A daemon starts no guest on a reply this old (safety rule 3).
         if is_claim && started.elapsed() > Duration::from_millis(CONFIRMATION_AGE_MS) {
-            self.consensus.linearizable(&self.endpoint, READ_TIMEOUT).await;
+            self.consensus.linearizable_read(&self.endpoint, READ_TIMEOUT).await;
         }
         self.consensus.committed().wait_for(|committed| *committed >= applied.index).await?;
         Ok(applied.outcome.into_result()?)
@@ -151,12 +151,14 @@ impl PlayedHost {
 
     async fn begin_incarnation(&self) -> Owner {
         loop {
-            if self.consensus.linearizable(&self.endpoint, READ_TIMEOUT).await.is_some()
-                && let Some(after) = self.world.state().nodes.get(&self.node).map(|node| node.incarnation)
+            if self.consensus.linearizable_read(&self.endpoint, READ_TIMEOUT).await.is_some()
+                && let Some(previous_incarnation) =
+                    self.world.state().nodes.get(&self.node).map(|node| node.incarnation)
             {
                 let address = self.endpoint.local_address();
-                let facts = self.facts.clone();
-                let started = self.commit(Command::StartIncarnation { after, address, facts }).await;
+                let capabilities = self.facts.clone();
+                let started =
+                    self.commit(Command::StartIncarnation { previous_incarnation, address, capabilities }).await;
                 if let Ok(ApplyOutcome::Incarnation(incarnation)) = started {
                     return Owner { node: self.node, incarnation };
                 }
@@ -178,7 +180,7 @@ impl PlayedHost {
         let mut renewed = Instant::now();
         loop {
             let state = self.world.state();
-            let leased = state.vms_owned_by(me.node).filter(|vm| vm.phase.owner() == Some(me) && vm.leased);
+            let leased = state.vms_owned_by(me.node).filter(|vm| vm.phase.owner() == Some(me) && vm.committed_to_lease);
             let vms: Vec<_> = leased.map(|vm| (vm.id, vm.generation)).collect();
             drop(state);
             let is_granted = self.renew(vms).await;
@@ -244,8 +246,8 @@ fn next_commands(state: &ClusterState, me: Owner, off: &BTreeSet<NodeId>) -> Vec
         let incarnation = me.incarnation;
         let should_run_here = vm.home == me.node && vm.desired == DesiredVmState::Running;
         if vm.phase.owner() == Some(me) {
-            if vm.needs_lease() && !vm.leased {
-                commands.push(VmCommand::Leased { vm: vm.id, expect, incarnation }.into());
+            if vm.needs_lease() && !vm.committed_to_lease {
+                commands.push(VmCommand::CommitToLease { vm: vm.id, expect, incarnation }.into());
             }
             commands.extend(vm.spec.disks.iter().filter_map(|disk| next_set_change(state, disk.volume, off)));
         } else if should_run_here && vm.spec.disks.iter().all(|disk| state.not_ready_reason(disk.volume).is_none()) {
@@ -260,9 +262,9 @@ fn next_commands(state: &ClusterState, me: Owner, off: &BTreeSet<NodeId>) -> Vec
 fn next_set_change(state: &ClusterState, id: VolumeId, off: &BTreeSet<NodeId>) -> Option<Command> {
     let volume = state.volumes.get(&id)?;
     let generation = volume.generation;
-    let version = volume.version;
+    let version = volume.set_version;
     for &replica in volume.replicas.keys() {
-        let in_sync = volume.set.contains(&replica);
+        let in_sync = volume.in_sync.contains(&replica);
         let is_off = state.node_of_replica(volume, replica).is_some_and(|node| off.contains(&node));
         if in_sync && is_off {
             let why = "its node does not respond".into();

@@ -105,7 +105,7 @@ fn vm_status(vm: VmId) -> Value {
 fn volume_status(state: &ClusterState, id: VolumeId) -> Value {
     let Some(volume) = state.volumes.get(&id) else { return Value::Null };
     let replica = |id| {
-        let in_sync = volume.set.contains(id);
+        let in_sync = volume.in_sync.contains(id);
         json!({ "id": id, "sound": in_sync, "reached": in_sync, "lacks": 0, "copied": 0, "why": null })
     };
     json!({ "replicas": volume.replicas.keys().map(replica).collect::<Vec<_>>(), "open": 0, "trouble": null })

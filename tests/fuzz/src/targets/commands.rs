@@ -51,9 +51,9 @@ impl FuzzedProposalLog {
         self.past.push(proposal);
     }
 
-    fn propose(&mut self, by: NodeId, at: u64, command: Command) {
+    fn propose(&mut self, proposer: NodeId, at: u64, command: Command) {
         let id = OpId(u128::from(self.index).to_be_bytes());
-        self.apply(Proposal { user: None, scope: None, trigger: None, id, by, at, command });
+        self.apply(Proposal { user: None, scope: None, automatic_reason: None, id, proposer, at, command });
     }
 
     /// Three nodes in their first incarnations, and a volume.
@@ -61,7 +61,7 @@ impl FuzzedProposalLog {
         let mut log = Self::default();
         let first = NodeId(1);
         let found =
-            Command::Found { cluster: ClusterId([7; 16]), name: "n1".into(), address: address(1), key: [1; 32] };
+            Command::Bootstrap { cluster: ClusterId([7; 16]), name: "n1".into(), address: address(1), key: [1; 32] };
         log.propose(first, START_TIME, found);
         for node in 2..=3 {
             let secret_hash = [node; 32];
@@ -74,10 +74,14 @@ impl FuzzedProposalLog {
             log.propose(first, START_TIME, Command::Join { secret_hash, name, address, key });
         }
         for node in 1..=3 {
-            let after = Incarnation(0);
+            let previous_incarnation = Incarnation(0);
             let address = address(node);
             let info = HostCapabilities::default();
-            log.propose(NodeId(node), START_TIME, Command::StartIncarnation { after, address, facts: info });
+            log.propose(
+                NodeId(node),
+                START_TIME,
+                Command::StartIncarnation { previous_incarnation, address, capabilities: info },
+            );
         }
         log.with_disks()
     }
@@ -107,7 +111,7 @@ impl FuzzedProposalLog {
         };
         let (from, to) = self.state.operations.get(&op).map_or((node, node), |operation| match operation.kind {
             OperationKind::Migrate { from, to, .. } => (from, to),
-            OperationKind::MoveVolume { .. }
+            OperationKind::MigrateVolume { .. }
             | OperationKind::Drain { .. }
             | OperationKind::Rebuild { .. }
             | OperationKind::Balance => (node, node),
@@ -128,29 +132,33 @@ impl FuzzedProposalLog {
         let command = match what {
             0 => VmCommand::Claim { vm, expect, incarnation }.into(),
             1 => VmCommand::Release { vm, expect, incarnation, cause: cause(input)? }.into(),
-            2 => VmCommand::AbortMove { vm, op, expect, reason: text(input)? }.into(),
+            2 => VmCommand::AbortMigration { vm, op, expect, reason: text(input)? }.into(),
             3 | 4 => VmCommand::Switchover { vm, op, expect, incarnation }.into(),
-            5 | 6 => VmCommand::Arrived { vm, op, expect, report: MigrationReport::default() }.into(),
-            7 => VmCommand::GiveBack { vm, op, expect, reason: text(input)? }.into(),
-            8 => Command::HeardAgain { op, silence_ms: input.arbitrary()? },
+            5 | 6 => VmCommand::CompleteMigration { vm, op, expect, report: MigrationReport::default() }.into(),
+            7 => VmCommand::HandBack { vm, op, expect, reason: text(input)? }.into(),
+            8 => Command::RecordDowntime { op, network_downtime_ms: input.arbitrary()? },
             9 => VmCommand::TakeBack { vm, expect, operator: text(input)? }.into(),
-            10 => VmCommand::ReleaseLost { vm, expect, operator: text(input)? }.into(),
+            10 => VmCommand::ReleaseFromLostHost { vm, expect, operator: text(input)? }.into(),
             11 | 12 => {
                 let options = migration_options(input)?;
-                let along = self.pick_volumes(input, vm, node)?;
-                VmCommand::BeginMove { vm, expect, to: node, options, along }.into()
+                let migrating_volumes = self.pick_volumes(input, vm, node)?;
+                VmCommand::BeginMigration { vm, expect, to: node, options, migrating_volumes }.into()
             }
             13 => {
                 VmCommand::SetDesired { vm, desired: desired(input)?, home: input.ratio(1, 4)?.then_some(node) }.into()
             }
             14 => VmCommand::DeleteVm { vm }.into(),
             15 => Command::Cancel { op },
-            16 => Command::StartIncarnation { after: incarnation, address: address(by.0), facts: host_info(input)? },
+            16 => Command::StartIncarnation {
+                previous_incarnation: incarnation,
+                address: address(by.0),
+                capabilities: host_info(input)?,
+            },
             17 => Command::CreateVm { spec: spec(input, vm)?, home: node, desired: desired(input)? },
             18 => {
-                let after = Incarnation(off_by(input, incarnation_of(node))?);
-                let heir = NodeId(input.int_in_range(1..=NODES)?);
-                Command::RemoveNode { node, after, heir, lost: input.arbitrary()? }
+                let expected_incarnation = Incarnation(off_by(input, incarnation_of(node))?);
+                let new_home = NodeId(input.int_in_range(1..=NODES)?);
+                Command::RemoveNode { node, expected_incarnation, new_home, lost: input.arbitrary()? }
             }
             20 => VmCommand::Plug { vm, expect, incarnation, device: device(input)? }.into(),
             21 => VmCommand::Unplug { vm, expect, incarnation, device: device(input)? }.into(),
@@ -164,7 +172,7 @@ impl FuzzedProposalLog {
     /// Some of a VM's volumes, to pools of the node or of any.
     fn pick_volumes(&self, input: &mut Unstructured<'_>, vm: VmId, to: NodeId) -> Result<Vec<VolumeMigratingWithVm>> {
         let mut along = Vec::new();
-        for it in self.state.volumes.values().filter(|it| it.user == Some(vm)) {
+        for it in self.state.volumes.values().filter(|it| it.attached_vm == Some(vm)) {
             let pools = self.state.pools.values().filter(|pool| pool.node == to).map(|pool| pool.id);
             let pools: Vec<_> = pools.collect();
             let replicas: Vec<_> = it.replicas.keys().copied().collect();
@@ -173,7 +181,7 @@ impl FuzzedProposalLog {
             }
             let pool = *input.choose(&pools)?;
             let from = *input.choose(&replicas)?;
-            along.push(VolumeMigratingWithVm { volume: it.id, from, pool, version: off_by(input, it.version)? });
+            along.push(VolumeMigratingWithVm { volume: it.id, from, pool, version: off_by(input, it.set_version)? });
         }
         Ok(along)
     }
@@ -186,7 +194,7 @@ impl FuzzedProposalLog {
         let address = address(who.into());
         let name = if input.ratio(1, 8)? { text(input)? } else { format!("n{who}") };
         Ok(match input.int_in_range(0..=4_u8)? {
-            0 => Command::Found { cluster: ClusterId([who; 16]), name, address, key },
+            0 => Command::Bootstrap { cluster: ClusterId([who; 16]), name, address, key },
             1 | 2 => {
                 let expires = START_TIME.saturating_add(input.arbitrary::<u32>()?.into());
                 Command::AddToken { secret_hash, node_name: name, expires, witness: expires.is_multiple_of(4) }
@@ -215,7 +223,7 @@ fn text(input: &mut Unstructured<'_>) -> Result<String> {
 
 fn cause(input: &mut Unstructured<'_>) -> Result<VmStopCause> {
     Ok(match input.int_in_range(0..=6_u8)? {
-        0 => VmStopCause::New,
+        0 => VmStopCause::NeverStarted,
         1 => VmStopCause::GuestPowerOff,
         2 => VmStopCause::Operator,
         3 => VmStopCause::DaemonEnded,
@@ -236,7 +244,12 @@ fn desired(input: &mut Unstructured<'_>) -> Result<DesiredVmState> {
 fn migration_options(input: &mut Unstructured<'_>) -> Result<MigrationOptions> {
     let blackout_ms_max = if input.ratio(1, 8)? { input.arbitrary()? } else { 300 };
     let bandwidth = if input.ratio(1, 8)? { Some(input.arbitrary()?) } else { None };
-    Ok(MigrationOptions { blackout_ms_max, bandwidth, throttle: input.arbitrary()?, warm: input.arbitrary()? })
+    Ok(MigrationOptions {
+        blackout_ms_max,
+        bandwidth,
+        may_throttle: input.arbitrary()?,
+        pause_throughout: input.arbitrary()?,
+    })
 }
 
 fn host_info(input: &mut Unstructured<'_>) -> Result<HostCapabilities> {

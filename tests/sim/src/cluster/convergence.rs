@@ -92,7 +92,8 @@ impl SimCluster<'_> {
         }
         let state = self.recorder.newest().state;
         for volume in vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume)) {
-            let is_on = |node| volume.set.iter().any(|replica| state.node_of_replica(volume, *replica) == Some(node));
+            let is_on =
+                |node| volume.in_sync.iter().any(|replica| state.node_of_replica(volume, *replica) == Some(node));
             if let Some(node) = state.nodes.keys().find(|node| !lost.contains(node) && !is_on(**node)) {
                 return Some(format!("{} is not in sync on {node}", volume.id));
             }
@@ -132,9 +133,9 @@ fn unconverged_host(host: &SimHost, newest: &AppliedState, voters: Option<usize>
         let shown = vms.status(vm.id).unwrap_or_default();
         let owner = matches!(vm.phase, VmOwnershipPhase::Running { owner } if owner == me);
         let expected = owner.then_some(vm.generation);
-        if shown.gate != expected {
+        if shown.gate_open_for != expected {
             let phase = &vm.phase;
-            return Some(format!("{} is {phase}, and in {me} {} ({:?})", vm.id, shown.activity, shown.gate));
+            return Some(format!("{} is {phase}, and in {me} {} ({:?})", vm.id, shown.activity, shown.gate_open_for));
         }
     }
     None

@@ -52,8 +52,8 @@ const REMOVAL_LINGER_MAX: Duration = Duration::from_secs(10);
 const LIMITS: VmTimeouts = VmTimeouts {
     connect_ms: 5_000,
     switchover_ms: 2_000,
-    restart_ms: 200,
-    restart_ms_max: 2_000,
+    start_backoff_ms: 200,
+    start_backoff_ms_max: 2_000,
     ..VmTimeouts::DEFAULT
 };
 
@@ -167,9 +167,9 @@ async fn serve(
     let proposal = |command| Proposal {
         user: None,
         scope: None,
-        trigger: None,
+        automatic_reason: None,
         id: ids.next_id(),
-        by: host.id,
+        proposer: host.id,
         at: host.wall_ms(),
         command,
     };
@@ -183,21 +183,21 @@ async fn serve(
     let machines = Arc::new(SimQemuLauncher::new(me, storage.clone(), vm_tasks.clone(), rng.bits()));
     let vms = VmActorRegistry::start(VmActorSharedContext {
         me,
-        host: machines.clone(),
+        launcher: machines.clone(),
         log: Arc::new(SimRaftLogAdapter::new(consensus.clone(), host.clone())),
         endpoint: endpoint.clone(),
-        bulk: Arc::default(),
-        boots: pollux_agent::BootLimit::for_cpus(1),
+        bulk_bandwidth: Arc::default(),
+        boot_limit: pollux_agent::BootLimit::for_cpus(1),
         markers: GuestNeverRanMarkers::open(host.marker_dir.clone(), boot)?,
-        limits: LIMITS,
+        timeouts: LIMITS,
         tasks: vm_tasks,
         clock: DaemonUptimeClock::start(),
-        wall: WallClock::default(),
+        wall_clock: WallClock::default(),
         changes: watch::Sender::new(0),
         ids,
         leases: GuestLeases::default(),
-        closing: CancellationToken::new(),
-        keeping: CancellationToken::new(),
+        stop_guests_and_exit: CancellationToken::new(),
+        keep_guests_and_exit: CancellationToken::new(),
     });
     tasks.spawn(simulate_hotplug(vms.clone(), host.clone(), consensus.clone(), SeededSimRng::new(rng.bits())));
     {

@@ -280,9 +280,10 @@ fn needs_operator(world: &SimCluster<'_>, host: usize) -> bool {
     let lost = world.hosts[host].id;
     let is_lost = |vm: &&Vm| vm.protection != Protection::None && vm.phase.owner().is_some_and(|it| it.node == lost);
     let comes_back = |vm: &Vm| {
-        let secondary = vm.pair.as_ref().filter(|pair| pair.protects).map(|pair| pair.secondary);
+        let secondary = vm.pair.as_ref().filter(|pair| pair.is_protecting).map(|pair| pair.secondary);
         // From that level on, a secondary can report that it lost its copy.
-        vm.leased || secondary.is_some_and(|it| state.level >= FAILED_TAKEOVERS_SINCE || world.is_running_as(it))
+        vm.committed_to_lease
+            || secondary.is_some_and(|it| state.level >= FAILED_TAKEOVERS_SINCE || world.is_running_as(it))
     };
     let goes_with_it = |it: &Volume| !it.can_spare(|replica| state.node_of_replica(it, replica) == Some(lost));
     state.vms.values().filter(is_lost).any(|vm| !comes_back(vm)) || state.volumes.values().any(goes_with_it)

@@ -67,7 +67,7 @@ impl SimDrive {
     async fn fence(&self, state: &ClusterState, volume: &Volume) -> bool {
         let stamp = SimVolumeWriteStamp { generation: volume.generation, number: 0 };
         let is_remote = |replica: &ReplicaId| state.node_of_replica(volume, *replica) != Some(self.me.node);
-        let mut members: Vec<ReplicaId> = volume.set.iter().copied().collect();
+        let mut members: Vec<ReplicaId> = volume.in_sync.iter().copied().collect();
         members.sort_by_key(is_remote);
         for replica in members {
             if self.storage.write(state, volume, SimReplicaWrite { replica, stamp }).await {
@@ -92,16 +92,16 @@ impl SimDrive {
             self.storage.write(&state, volume, SimReplicaWrite { replica, stamp }).await.then_some(replica)
         };
         let written: Vec<ReplicaId> = join_all(made.map(write)).await.into_iter().flatten().collect();
-        if !written.iter().any(|replica| volume.set.contains(replica)) {
+        if !written.iter().any(|replica| volume.in_sync.contains(replica)) {
             return;
         }
         let id = volume.id;
         let generation = volume.generation;
-        let version = volume.version;
-        let behind = volume.set.iter().copied().find(|member| !written.contains(member));
+        let version = volume.set_version;
+        let behind = volume.in_sync.iter().copied().find(|member| !written.contains(member));
         if let Some(replica) = behind.filter(|_| recorder.control != Some(ClusterSimNegativeControl::ReplicaLeftBehind))
         {
-            let heir = state.vms.get(&self.vm).and_then(|vm| vm.pair.as_ref()).filter(|pair| pair.protects);
+            let heir = state.vms.get(&self.vm).and_then(|vm| vm.pair.as_ref()).filter(|pair| pair.is_protecting);
             if heir.is_some_and(|pair| state.node_of_replica(volume, replica) == Some(pair.secondary.node)) {
                 recorder.reach(ClusterSimMilestone::SecondaryLostItsReplica);
             }
@@ -110,7 +110,7 @@ impl SimDrive {
             return self.storage.commit(Command::Volume(leave)).await;
         }
         recorder.acknowledge(id, stamp);
-        if let Some(replica) = written.into_iter().find(|replica| !volume.set.contains(replica)) {
+        if let Some(replica) = written.into_iter().find(|replica| !volume.in_sync.contains(replica)) {
             // Nothing is acknowledged until its membership is decided.
             let join = VolumeCommand::JoinSet { volume: id, replica, generation, version };
             self.storage.commit(Command::Volume(join)).await;

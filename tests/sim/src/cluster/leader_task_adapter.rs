@@ -67,9 +67,9 @@ impl LeaderContext for SimLeaderTaskAdapter {
         Proposal {
             user: None,
             scope: None,
-            trigger: None,
+            automatic_reason: None,
             id: self.ids.next_id(),
-            by: self.host.id,
+            proposer: self.host.id,
             at: self.now(),
             command,
         }
@@ -85,7 +85,7 @@ impl LeaderContext for SimLeaderTaskAdapter {
     fn read_state(&self) -> BoxFuture<'_, Arc<ClusterState>> {
         Box::pin(async move {
             // Without a quorum the last known state has to do, as on real hosts.
-            let _ = self.consensus.linearizable(RPC_TIMEOUT).await;
+            let _ = self.consensus.linearizable_read(RPC_TIMEOUT).await;
             self.consensus.watch().borrow().state.clone()
         })
     }
@@ -157,6 +157,7 @@ impl LeaderContext for SimLeaderTaskAdapter {
 
 /// A live migration, as users begin it.
 pub(super) fn migrate_command(vm: &Vm, to: NodeId) -> Command {
-    let options = MigrationOptions { blackout_ms_max: 200, bandwidth: None, throttle: false, warm: false };
-    VmCommand::BeginMove { vm: vm.id, expect: vm.generation, to, options, along: Vec::new() }.into()
+    let options =
+        MigrationOptions { blackout_ms_max: 200, bandwidth: None, may_throttle: false, pause_throughout: false };
+    VmCommand::BeginMigration { vm: vm.id, expect: vm.generation, to, options, migrating_volumes: Vec::new() }.into()
 }

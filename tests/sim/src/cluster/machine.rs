@@ -100,8 +100,9 @@ impl SimQemuLauncher {
         if recorder.random_failure(order.vm, self.me.node, &mut rng, FAILING_PERMILLE) {
             return Err(ReplicatedGuestError("the machine does not start".into()));
         }
-        let boot = if order.from == GuestInitialState::Boot { recorder.new_boot() } else { 0 };
-        let kept = self.host.kept.lock().get(&order.vm).filter(|_| order.from == GuestInitialState::Kept).cloned();
+        let boot = if order.initial_state == GuestInitialState::Boot { recorder.new_boot() } else { 0 };
+        let kept =
+            self.host.kept.lock().get(&order.vm).filter(|_| order.initial_state == GuestInitialState::Kept).cloned();
         let memory = reused.or_else(|| kept.as_ref().map(|kept| kept.memory.clone()));
         let memory = memory.unwrap_or_else(|| Arc::new(SimMemory::new(recorder.clone())));
         let mut program = SimGuestProgram::new(memory.clone(), boot, SeededSimRng::new(rng.bits()));
@@ -109,7 +110,7 @@ impl SimQemuLauncher {
             program.load(&kept.state).map_err(|reason| recorder.refuse(format!("kept guest: {reason}")))?;
             self.host.kept.lock().remove(&order.vm);
             recorder.reach(ClusterSimMilestone::LeftGuestWentOn);
-        } else if order.from == GuestInitialState::Kept {
+        } else if order.initial_state == GuestInitialState::Kept {
             return Err(ReplicatedGuestError("there is no kept guest".into()));
         }
         let disk = order.spec.disks.first();
@@ -144,7 +145,8 @@ impl SimQemuLauncher {
 impl GuestLauncher for SimQemuLauncher {
     async fn launch(&self, order: GuestLaunchRequest) -> Result<Arc<dyn Guest>, ReplicatedGuestError> {
         let store = &self.host.recorder.retained;
-        let retained = store.get(self.me.node, order.vm).filter(|_| order.from == GuestInitialState::RetainedMemory);
+        let retained =
+            store.get(self.me.node, order.vm).filter(|_| order.initial_state == GuestInitialState::RetainedMemory);
         match retained {
             Some((_, RetainedMemoryInfo { trace: Some(_) })) => {
                 self.host.recorder.reach(ClusterSimMilestone::BeganWithTracedMemory)
@@ -158,7 +160,7 @@ impl GuestLauncher for SimQemuLauncher {
     fn kept_guest(&self, vm: VmId) -> Option<KeptGuestInfo> {
         let is_forgotten = self.host.recorder.control == Some(ClusterSimNegativeControl::LeftGuestForgotten);
         let generation = self.host.kept.lock().get(&vm).filter(|_| !is_forgotten)?.generation;
-        Some(KeptGuestInfo { generation, log: ConsoleLog::default(), held: Vec::new(), since: None })
+        Some(KeptGuestInfo { generation, console: ConsoleLog::default(), held_console: Vec::new(), paused_at: None })
     }
 
     async fn discard_kept_guest(&self, vm: VmId) {

@@ -41,8 +41,15 @@ impl SimMigratingUser {
     /// Proposes `command` through the given host.
     pub(super) fn propose(&mut self, host: &SimHost, command: Command) -> OpId {
         let id = OpId(self.rng.bytes());
-        let proposal =
-            Proposal { user: None, scope: None, trigger: None, id, by: host.id, at: host.wall_ms(), command };
+        let proposal = Proposal {
+            user: None,
+            scope: None,
+            automatic_reason: None,
+            id,
+            proposer: host.id,
+            at: host.wall_ms(),
+            command,
+        };
         self.recorder.note(format!("the user asks {} for {:?}", host.name, proposal.command));
         self.pending.insert(id, 1);
         // The proposal is lost if no daemon is running.
@@ -76,7 +83,7 @@ impl SimMigratingUser {
     fn retry(&mut self, hosts: &[Arc<SimHost>], proposal: Proposal) {
         let Some(tries) = self.pending.get_mut(&proposal.id) else { return };
         *tries += 1;
-        let host = hosts.iter().find(|host| host.id == proposal.by);
+        let host = hosts.iter().find(|host| host.id == proposal.proposer);
         if *tries > TRIES_MAX || !host.is_some_and(|host| host.submit(proposal.clone())) {
             self.pending.remove(&proposal.id);
         }
@@ -98,7 +105,7 @@ impl SimMigratingUser {
                 let others: Vec<NodeId> = state.nodes.keys().copied().filter(|node| *node != owner.node).collect();
                 migrate_command(vm, self.rng.pick(&others))
             }
-            (VmOwnershipPhase::Moving { op, .. } | VmOwnershipPhase::Arriving { op, .. }, 0..20) => {
+            (VmOwnershipPhase::Migrating { op, .. } | VmOwnershipPhase::SwitchedOver { op, .. }, 0..20) => {
                 Command::Cancel { op: *op }
             }
             _ => return,
@@ -124,5 +131,5 @@ pub(super) fn create(name: &str, home: NodeId, volume: Option<VolumeId>) -> Comm
 
 /// The command that sets its protection.
 pub(super) fn protect(vm: VmId, protection: Protection) -> Command {
-    VmCommand::Protect { vm, protection, policy: LockstepPolicy::default() }.into()
+    VmCommand::SetProtection { vm, protection, policy: LockstepPolicy::default() }.into()
 }

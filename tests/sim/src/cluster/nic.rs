@@ -124,7 +124,7 @@ impl SimNic {
 
     /// Nothing opens it again.
     pub(super) fn close_permanently(&mut self) {
-        self.gate.fence(Generation(u64::MAX));
+        self.gate.record_committed_generation(Generation(u64::MAX));
         self.fence.lock();
     }
 
@@ -140,7 +140,7 @@ impl SimNic {
     /// Ends an epoch while the guest is paused.
     pub(super) fn seal(&mut self) {
         if let Some(hold) = &mut self.hold {
-            hold.seal();
+            hold.end_epoch();
         }
     }
 

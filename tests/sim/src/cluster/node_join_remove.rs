@@ -137,6 +137,6 @@ fn next_removal_step(node: &Node, state: &ClusterState) -> Option<Command> {
     if state.vms_blocking_drain(node.id).next().is_some() {
         return None;
     }
-    let heir = state.hosts().find(|other| other.id != node.id && other.drain.is_none())?.id;
-    Some(Command::RemoveNode { node: node.id, after: node.incarnation, heir, lost: false })
+    let new_home = state.hosts().find(|other| other.id != node.id && other.drain.is_none())?.id;
+    Some(Command::RemoveNode { node: node.id, expected_incarnation: node.incarnation, new_home, lost: false })
 }

@@ -127,7 +127,7 @@ impl ClusterSimFaultPicker {
 /// ends.
 fn inject_for_control(fault: fn(usize) -> SimFault, faults: &mut ClusterSimFaultInjector, world: &mut SimCluster<'_>) {
     let state = world.recorder.newest().state;
-    let leased = state.vms.values().find(|vm| vm.leased && vm.protection == Protection::Restart);
+    let leased = state.vms.values().find(|vm| vm.committed_to_lease && vm.protection == Protection::Restart);
     let owner = leased.and_then(|vm| vm.phase.owner());
     let Some(node) = world.hosts.iter().position(|host| Some(host.id) == owner.map(|owner| owner.node)) else {
         return;

@@ -71,7 +71,7 @@ impl SimReplicas {
         for (id, acknowledged) in &contents.acknowledged {
             let Some(volume) = state.volumes.get(id) else { return Err(format!("rule 12: {id} is gone")) };
             let content = |replica| contents.replicas.get(replica).copied().unwrap_or_default();
-            if let Some(replica) = volume.set.iter().find(|replica| content(replica) < *acknowledged) {
+            if let Some(replica) = volume.in_sync.iter().find(|replica| content(replica) < *acknowledged) {
                 let pool = state.replica_location(volume, *replica);
                 let has = content(replica);
                 return Err(format!(

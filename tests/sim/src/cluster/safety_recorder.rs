@@ -139,12 +139,12 @@ impl SafetyRecorder {
 
     /// The outcome of the run, as far as it can be observed from outside.
     pub(super) fn outcome(&self) -> ClusterSimOutcome {
-        use OperationResult::{Balanced, Cancelled, Emptied, Failed, Rebuilt, Relocated, Succeeded, VolumeMoved};
+        use OperationResult::{Balanced, Cancelled, ColdMigrated, Drained, Failed, Rebuilt, Succeeded, VolumeMoved};
         let inner = self.lock();
         let mut outcome = inner.outcome.clone();
         for (_, result) in inner.newest.state.operations.values().filter_map(|operation| operation.ended.as_ref()) {
             match result {
-                Succeeded(_) | VolumeMoved(_) | Relocated | Emptied | Rebuilt | Balanced => outcome.migrations += 1,
+                Succeeded(_) | VolumeMoved(_) | ColdMigrated | Drained | Rebuilt | Balanced => outcome.migrations += 1,
                 Failed { .. } => outcome.failed += 1,
                 Cancelled => outcome.cancelled += 1,
             }

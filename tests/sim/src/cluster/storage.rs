@@ -40,11 +40,19 @@ impl SimDaemonStorage {
     /// Proposes until the log has decided, and waits until [`Self::state`] shows the outcome.
     pub(super) async fn commit(&self, command: Command) {
         let id = self.ids.next_id();
-        let by = self.host.id;
+        let proposer = self.host.id;
         let at = self.host.wall_ms();
         let applied = self
             .log
-            .propose_until_decided(Proposal { user: None, scope: None, trigger: None, id, by, at, command })
+            .propose_until_decided(Proposal {
+                user: None,
+                scope: None,
+                automatic_reason: None,
+                id,
+                proposer,
+                at,
+                command,
+            })
             .await;
         // Without a log the daemon ends.
         let _ = self.log.watch().wait_for(|view| view.applied >= applied.index).await;
@@ -94,7 +102,7 @@ fn next_step(state: &ClusterState, node: NodeId) -> Option<Command> {
     let is_empty = state.vms_blocking_drain(node).next().is_none();
     let step = |it: &Volume| {
         let volume = it.id;
-        let version = it.version;
+        let version = it.set_version;
         match it
             .replicas
             .iter()

@@ -85,8 +85,16 @@ impl SimCluster<'_> {
             let identity = authority.identity(id, &name, Part::Member).map_err(|error| error.to_string())?;
             let key = CertificateFingerprint::compute(identity.public_key()).0;
             let first_entry = (number == 1).then(|| {
-                let command = Command::Found { cluster, name: name.clone(), address, key };
-                Proposal { user: None, scope: None, trigger: None, id: OpId(rng.bytes()), by: id, at: 1, command }
+                let command = Command::Bootstrap { cluster, name: name.clone(), address, key };
+                Proposal {
+                    user: None,
+                    scope: None,
+                    automatic_reason: None,
+                    id: OpId(rng.bytes()),
+                    proposer: id,
+                    at: 1,
+                    command,
+                }
             });
             let mut host = SimHost::new(id, &name, address, identity, recorder.clone(), marker_dir, rng.bits());
             host.first_entry = first_entry;
@@ -221,7 +229,9 @@ impl SimCluster<'_> {
             let home = self.hosts[number % self.hosts.len()].id;
             let volume = self.has_volumes().then(|| self.create_volume(user, name)).transpose()?;
             let created = self.commit(user, 0, migrating_user::create(name, home, volume))?;
-            let ApplyOutcome::Created(vm) = created else { return Err(format!("{name} was not created: {created:?}")) };
+            let ApplyOutcome::VmCreated(vm) = created else {
+                return Err(format!("{name} was not created: {created:?}"));
+            };
             if *protection != Protection::None {
                 self.commit(user, 0, migrating_user::protect(vm, *protection))?;
             }

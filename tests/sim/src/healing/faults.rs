@@ -57,7 +57,9 @@ impl HealingWorld {
             HealingFaultKind::Pause if now >= self.suspended_until => {
                 self.append(
                     node,
-                    Command::SetHealing { healing: HaRestartOverrides { paused_until: until, despite_storm_until: 0 } },
+                    Command::SetHaOverrides {
+                        overrides: HaRestartOverrides { paused_until: until, despite_storm_until: 0 },
+                    },
                 )?;
                 self.suspended_until = until;
                 (Vec::new(), 0)
@@ -94,7 +96,7 @@ impl HealingWorld {
     pub(super) fn end_faults(&mut self) -> Result<(), String> {
         self.now += CANCELLED_HOLD_MS;
         self.repair_uplinks();
-        let healing = HaRestartOverrides { paused_until: 0, despite_storm_until: self.now + CANCELLED_HOLD_MS };
-        self.append(NodeId(1), Command::SetHealing { healing }).map(drop)
+        let overrides = HaRestartOverrides { paused_until: 0, despite_storm_until: self.now + CANCELLED_HOLD_MS };
+        self.append(NodeId(1), Command::SetHaOverrides { overrides }).map(drop)
     }
 }

@@ -99,7 +99,7 @@ impl HealingWorld {
             let address = address(index);
             let key = [number; 32];
             if node == founder {
-                self.append(founder, Command::Found { cluster: ClusterId([1; 16]), name, address, key })?;
+                self.append(founder, Command::Bootstrap { cluster: ClusterId([1; 16]), name, address, key })?;
             } else {
                 self.append(
                     founder,
@@ -107,8 +107,11 @@ impl HealingWorld {
                 )?;
                 self.append(founder, Command::Join { secret_hash: key, name, address, key })?;
             }
-            let facts = HostCapabilities::default().with_level(LEVEL);
-            self.append(node, Command::StartIncarnation { after: Incarnation(0), address, facts })?;
+            let capabilities = HostCapabilities::default().with_level(LEVEL);
+            self.append(
+                node,
+                Command::StartIncarnation { previous_incarnation: Incarnation(0), address, capabilities },
+            )?;
             self.append(node, Command::AddPool { name: "fast".into(), path: "/srv/fast".into() })?;
             self.append(founder, Command::SetRack { node, rack: Some(format!("r{}", number % 3)) })?;
             self.hosts.insert(node, ModelHost { pool_size: self.rng.between(60, 200), ..ModelHost::default() });
@@ -175,9 +178,9 @@ impl HealingWorld {
             let ballast = if self.now < host.ballast.1 { host.ballast } else { (0, 0) };
             let pool_fault = host.pool_fault.filter(|fault| self.now < fault.until);
             self.hosts.insert(node, ModelHost { down, ballast, pool_fault, ..host });
-            if down.is_some() != self.state.availability.down.contains(&node) {
+            if down.is_some() != self.state.recorded_availability.down.contains(&node) {
                 let what = if down.is_some() { NodeOrQuorumChange::Down(node) } else { NodeOrQuorumChange::Up(node) };
-                self.append(NodeId(1), Command::Observed { what })?;
+                self.append(NodeId(1), Command::RecordAvailability { what })?;
             }
         }
         self.with_source = self.volumes_with_source();
@@ -206,8 +209,8 @@ impl HealingWorld {
     }
 
     fn volumes_with_source(&self) -> BTreeSet<VolumeId> {
-        let is_source = |replica: &Replica| replica.failed.is_none() && self.is_serving(NodeId(replica.pool.0));
-        let has_source = |volume: &&Volume| volume.set.iter().any(|id| is_source(&volume.replicas[id]));
+        let is_source = |replica: &Replica| replica.failure.is_none() && self.is_serving(NodeId(replica.pool.0));
+        let has_source = |volume: &&Volume| volume.in_sync.iter().any(|id| is_source(&volume.replicas[id]));
         self.state.volumes.values().filter(has_source).map(|volume| volume.id).collect()
     }
 
@@ -226,7 +229,7 @@ impl HealingWorld {
             if self.has_pool_fault(node, HealingFaultKind::PoolHung) {
                 let behind = self
                     .replicas_on(node)
-                    .filter(|(volume, id)| volume.replicas[id].is_created && !volume.set.contains(id));
+                    .filter(|(volume, id)| volume.replicas[id].is_created && !volume.in_sync.contains(id));
                 seen.stalled.extend(behind.map(|(_, id)| id));
             }
             if let Some(fault) = host.pool_fault.filter(|fault| fault.kind == HealingFaultKind::PoolReadOnly) {
@@ -253,7 +256,7 @@ impl HealingWorld {
             }
             let is_refused = !known.is_created && self.has_pool_fault(node, HealingFaultKind::PoolRefuses);
             let fails = is_refused || !self.is_serving(node);
-            if fails && known.failed.is_none() {
+            if fails && known.failure.is_none() {
                 self.append(node, VolumeCommand::ReplicaFailed { volume, replica, reason: "I/O error".into() })?;
             } else if !fails && !known.is_healthy() {
                 self.append(node, VolumeCommand::ReplicaMade { volume, replica })?;
@@ -266,7 +269,7 @@ impl HealingWorld {
     fn run_writer(&mut self, id: VolumeId) -> Result<(), String> {
         let volume = self.state.volumes[&id].clone();
         let generation = volume.generation;
-        let version = volume.version;
+        let version = volume.set_version;
         let node_of = |replica: &ReplicaId| NodeId(volume.replicas[replica].pool.0);
         let Some(writer) = self.state.writer(&volume).map(|it| it.node).filter(|node| self.is_up(*node)) else {
             let hold = VolumeCommand::HoldVolume {
@@ -277,12 +280,12 @@ impl HealingWorld {
             };
             return self.state.idle_volume_maintainer(&volume).map_or(Ok(()), |node| self.append(node, hold).map(drop));
         };
-        if !volume.set.iter().any(|it| self.is_serving(node_of(it))) {
+        if !volume.in_sync.iter().any(|it| self.is_serving(node_of(it))) {
             return Ok(());
         }
         for (&replica, it) in &volume.replicas {
             let node = node_of(&replica);
-            let (by, step) = match (volume.set.contains(&replica), self.is_serving(node)) {
+            let (by, step) = match (volume.in_sync.contains(&replica), self.is_serving(node)) {
                 (true, false) => (
                     writer,
                     VolumeCommand::LeaveSet { volume: id, replica, generation, version, why: "no response".into() },
@@ -303,15 +306,16 @@ impl HealingWorld {
     }
 
     /// Adds an entry to the log, and judges it.
-    pub(super) fn append(&mut self, by: NodeId, command: impl Into<Command>) -> Result<ApplyOutcome, String> {
+    pub(super) fn append(&mut self, proposer: NodeId, command: impl Into<Command>) -> Result<ApplyOutcome, String> {
         self.entries += 1;
         let id = OpId(self.rng.bytes());
-        let trigger = Some("simulated".to_owned());
-        let proposal = Proposal { id, by, at: self.now, user: None, scope: None, trigger, command: command.into() };
+        let automatic_reason = Some("simulated".to_owned());
+        let proposal =
+            Proposal { id, proposer, at: self.now, user: None, scope: None, automatic_reason, command: command.into() };
         let before = self.state.clone();
         let outcome =
             self.state.apply_with(&self.settings.rules.clone().unwrap_or_default(), self.entries, &proposal).outcome;
-        self.trace.line(self.now, format_args!("{by} {:?} => {outcome:?}", proposal.command));
+        self.trace.line(self.now, format_args!("{proposer} {:?} => {outcome:?}", proposal.command));
         if self.settings.rules.is_none() {
             let step = invariant::check(&before, &self.state, &proposal, &outcome);
             step.and_then(|()| self.state.check()).map_err(|violation| format!("the state machine: {violation}"))?;

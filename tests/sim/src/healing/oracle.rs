@@ -26,8 +26,8 @@ impl HealingWorld {
     /// Checks an entry that was accepted.
     pub(super) fn judge(&mut self, before: &ClusterState, command: &Command) -> Result<(), String> {
         for (old, new) in before.volumes.values().zip(self.state.volumes.values()) {
-            let complete = |it: &Volume| it.replicas.values().filter(|replica| !replica.filling).count();
-            let keeps_synced = old.set.iter().all(|id| new.replicas.contains_key(id));
+            let complete = |it: &Volume| it.replicas.values().filter(|replica| !replica.is_filling).count();
+            let keeps_synced = old.in_sync.iter().all(|id| new.replicas.contains_key(id));
             ensure(keeps_synced && complete(new) >= complete(old), new, "its redundancy was lowered")?;
             ensure(
                 self.state.wanted_replicas(new) == before.wanted_replicas(old),
@@ -35,7 +35,7 @@ impl HealingWorld {
                 "its wanted replicas have changed",
             )?;
             ensure(
-                new.set.difference(&old.set).all(|id| self.stored(*id) == gib(new)),
+                new.in_sync.difference(&old.in_sync).all(|id| self.stored(*id) == gib(new)),
                 new,
                 "an incomplete replica is in sync",
             )?;
@@ -70,8 +70,9 @@ impl HealingWorld {
             volume,
             "a rebuild began in a read-only pool",
         )?;
-        let is_running =
-            |(copied, id): &(&Volume, ReplicaId)| copied.replicas[id].filling && self.with_source.contains(&copied.id);
+        let is_running = |(copied, id): &(&Volume, ReplicaId)| {
+            copied.replicas[id].is_filling && self.with_source.contains(&copied.id)
+        };
         let copies = self.replicas_on(to).filter(is_running).count();
         ensure(copies <= COPIES_PER_NODE_MAX, volume, "a node receives too many copies at once")
     }
@@ -86,7 +87,7 @@ impl HealingWorld {
     pub(super) fn check_recovered(&self) -> Result<(), String> {
         self.state.volumes.values().try_for_each(|volume| {
             let nodes: BTreeSet<NodeId> =
-                volume.set.iter().map(|id| node_of(volume, *id)).filter(|it| self.is_up(*it)).collect();
+                volume.in_sync.iter().map(|id| node_of(volume, *id)).filter(|it| self.is_up(*it)).collect();
             let is_spare = |node: &NodeId| {
                 self.is_up(*node)
                     && self.hosts[node].pool_fault.is_none()

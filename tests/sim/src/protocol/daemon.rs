@@ -26,8 +26,8 @@ pub(super) const LIMITS: VmTimeouts = VmTimeouts {
     connect_ms: 300,
     confirmation_ttl_ms: 100,
     switchover_ms: 150,
-    restart_ms: 10,
-    restart_ms_max: 100,
+    start_backoff_ms: 10,
+    start_backoff_ms_max: 100,
     pair_fence_ms: 2 * PAIR_FENCE_MS,
     pair_connect_ms: 200,
     kept_guest_ms: 600,
@@ -62,11 +62,12 @@ impl ProtocolSimWorld {
     /// Reads the previous incarnation and proposes the next.
     pub(super) fn request_incarnation(&mut self, process: SimDaemonId) {
         let SimDaemonId { node, .. } = process;
-        let after = self.log.state.nodes.get(&self.nodes[node].id).map(|node| node.incarnation).unwrap_or_default();
+        let previous_incarnation =
+            self.log.state.nodes.get(&self.nodes[node].id).map(|node| node.incarnation).unwrap_or_default();
         let command = Command::StartIncarnation {
-            after,
+            previous_incarnation,
             address: address(node),
-            facts: HostCapabilities::default().with_level(LEVEL),
+            capabilities: HostCapabilities::default().with_level(LEVEL),
         };
         self.propose(process, None, command);
     }
@@ -233,7 +234,7 @@ impl ProtocolSimWorld {
         } else if self.settings.control == Some(ProtocolNegativeControl::NeverUntouched) {
             unused_standby = None;
         }
-        let taken = node.state.vms.get(&vm).and_then(|vm| vm.taken).map(|taken| taken.op);
+        let taken = node.state.vms.get(&vm).and_then(|vm| vm.takeover).map(|taken| taken.op);
         let ran = |op: &OpId| record.is_some_and(|it| it.op == *op && it.committed_to_run);
         // Unlike a migration's record, this one survives a host reboot.
         let mut failed_takeover = taken.filter(|op| !ran(op));
@@ -245,7 +246,7 @@ impl ProtocolSimWorld {
         let mut limits = LIMITS;
         let phase = node.state.vms.get(&vm).map(|vm| &vm.phase);
         let was_source =
-            matches!(phase, Some(VmOwnershipPhase::Moving { from, .. }) if from.node == me.node && *from != me);
+            matches!(phase, Some(VmOwnershipPhase::Migrating { from, .. }) if from.node == me.node && *from != me);
         if was_source && self.settings.control == Some(ProtocolNegativeControl::HastySource) {
             limits.switchover_ms = 0;
         }
@@ -256,14 +257,14 @@ impl ProtocolSimWorld {
             limits.confirmation_ttl_ms = Time::MAX;
         }
         let now = self.now;
-        let kept_guest = self.kept_generation(process.node, vm);
+        let kept_generation = self.kept_generation(process.node, vm);
         let Some(daemon) = self.daemon(process) else { return };
         let keeping = daemon.keeping;
         daemon.actors.entry(vm).or_insert_with(|| SimVmActor {
             core: {
-                let leftovers = PreviousDaemonLeftovers { unused_standby, kept_guest, failed_takeover };
+                let leftovers = PreviousDaemonLeftovers { unused_standby, kept_generation, failed_takeover };
                 let mut core = VmCore::new(me, vm, limits, leftovers);
-                let begun = if keeping { core.on(0, VmEvent::Keep) } else { Vec::new() };
+                let begun = if keeping { core.on(0, VmEvent::KeepRequested) } else { Vec::new() };
                 assert!(begun.is_empty(), "a new core has no effects: {begun:?}");
                 core
             },
@@ -288,6 +289,6 @@ impl ProtocolSimWorld {
 fn concerns(vm: &Vm, node: NodeId) -> bool {
     let migrating = vm.phase.migration().is_some_and(|(_, from, to)| from.node == node || to.node == node);
     let has_copy = vm.has_copy_on(node);
-    let taken = vm.taken.is_some_and(|taken| taken.from.node == node);
+    let taken = vm.takeover.is_some_and(|taken| taken.previous_owner.node == node);
     vm.home == node || migrating || has_copy || taken || vm.phase.owner().is_some_and(|owner| owner.node == node)
 }

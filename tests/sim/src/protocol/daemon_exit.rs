@@ -76,7 +76,7 @@ impl ProtocolSimWorld {
             let vms: Vec<VmId> = daemon.actors.keys().copied().collect();
             for vm in vms {
                 if self.has_pending_report(process, vm) {
-                    self.notify(process, vm, VmEvent::HandOffTimedOut);
+                    self.notify(process, vm, VmEvent::TakeoverTimedOut);
                 }
             }
             return self.schedule_task(process, KEEP_MS, SimDaemonTask::ShutdownTimeout);

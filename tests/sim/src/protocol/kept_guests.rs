@@ -19,14 +19,14 @@ pub(super) const KEEP_MS: Time = 200;
 
 /// Reimplements the core's `kept_generation`, so that the oracle does not share its bugs.
 fn can_resume(vm: &Vm, kept: Generation, node: NodeId) -> bool {
-    let owned = matches!(vm.phase, VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Moving { from: owner, .. } if owner.node == node);
-    let taken = vm.taken.filter(|taken| taken.from.node == node);
+    let owned = matches!(vm.phase, VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Migrating { from: owner, .. } if owner.node == node);
+    let taken = vm.takeover.filter(|taken| taken.previous_owner.node == node);
     match vm.generation.0.checked_sub(kept.0) {
         Some(0) => owned,
         // Ownership passed to its next incarnation or to its secondary.
         Some(1) => owned || taken.is_some(),
         // The secondary took over without running it; then ownership passed to the owner's next incarnation.
-        Some(2) => owned && taken.is_some_and(|taken| taken.in_vain),
+        Some(2) => owned && taken.is_some_and(|taken| taken.guest_never_ran),
         Some(_) | None => false,
     }
 }
@@ -50,7 +50,7 @@ impl ProtocolSimWorld {
         let vms: Vec<VmId> = daemon.actors.keys().copied().collect();
         self.trace_line(format_args!("process {} is asked to exit and keep its guests", process.serial));
         for vm in vms {
-            self.notify(process, vm, VmEvent::Keep);
+            self.notify(process, vm, VmEvent::KeepRequested);
         }
         self.schedule_task(process, KEEP_MS, SimDaemonTask::KeepTimeout);
     }
@@ -87,7 +87,7 @@ impl ProtocolSimWorld {
         }
         let guest = machine.guest.clone();
         self.nodes[process.node].kept.insert(vm, SimKeptGuest { generation, boot, guest });
-        self.notify(process, vm, VmEvent::Kept);
+        self.notify(process, vm, VmEvent::GuestKept);
     }
 
     /// At the start of an incarnation, drops the kept guests that it may not resume.

@@ -79,7 +79,7 @@ impl ProtocolSimWorld {
             .map(|(before, after)| {
                 let had = self.survivors(Some(before));
                 let has = self.survivors(after);
-                (before.id, before.phase.clone(), before.taken, had, has)
+                (before.id, before.phase.clone(), before.takeover, had, has)
             })
             .collect();
         for (vm, before, taken, had, has) in changes {
@@ -102,7 +102,7 @@ impl ProtocolSimWorld {
 
     /// No node has a complete copy, but one may be in flight.
     fn note_too_early(&mut self, vm: VmId, before: &VmOwnershipPhase, command: &Command) {
-        if let VmOwnershipPhase::Moving { op, .. } = before
+        if let VmOwnershipPhase::Migrating { op, .. } = before
             && self.oracle.handed.contains_key(op)
             && self.exception(vm, before, command).is_none()
         {
@@ -114,7 +114,7 @@ impl ProtocolSimWorld {
     pub(super) fn check_arrival(&mut self, process: SimDaemonId, vm: VmId, op: OpId) {
         let identity = self.daemon(process).and_then(|daemon| daemon.identity);
         let complete = identity.is_some_and(|identity| {
-            self.log.state.is_current(identity) && self.has_complete_copy(identity, vm, Some(op))
+            self.log.state.is_current_incarnation(identity) && self.has_complete_copy(identity, vm, Some(op))
         });
         if let Some(command) = self.oracle.too_early.remove(&op).filter(|_| complete) {
             self.violate(format!(
@@ -139,7 +139,7 @@ impl ProtocolSimWorld {
 
     /// A core proposes something.
     pub(super) fn note_abort(&mut self, process: SimDaemonId, command: &Command) {
-        let (vm, op, other_cause) = if let Command::Vm(VmCommand::AbortMove { vm, op, .. }) = command {
+        let (vm, op, other_cause) = if let Command::Vm(VmCommand::AbortMigration { vm, op, .. }) = command {
             (vm, op, true)
         } else if let Command::Vm(VmCommand::EndPair { vm, op, reason, .. }) = command {
             let causes = ["a user requested it", "about to migrate", "it timed out", "acknowledged nothing"];
@@ -160,21 +160,21 @@ impl ProtocolSimWorld {
     /// The nodes that hold a complete copy and have or could get ownership.
     fn survivors(&self, vm: Option<&Vm>) -> Vec<Owner> {
         let Some(vm @ Vm { id, phase, pair, .. }) = vm else { return Vec::new() };
-        let standby = pair.as_ref().filter(|pair| pair.protects).map(|pair| pair.secondary);
-        let standby =
-            standby.filter(|secondary| self.log.state.is_current(*secondary) && self.holds_epoch(*secondary, *id));
+        let standby = pair.as_ref().filter(|pair| pair.is_protecting).map(|pair| pair.secondary);
+        let standby = standby
+            .filter(|secondary| self.log.state.is_current_incarnation(*secondary) && self.holds_epoch(*secondary, *id));
         let candidates = match Some(phase) {
             Some(VmOwnershipPhase::Running { owner }) => vec![(*owner, None)],
-            Some(VmOwnershipPhase::Moving { op, from, to } | VmOwnershipPhase::Arriving { op, from, to }) => {
+            Some(VmOwnershipPhase::Migrating { op, from, to } | VmOwnershipPhase::SwitchedOver { op, from, to }) => {
                 vec![(*from, None), (*to, Some(*op))]
             }
             Some(VmOwnershipPhase::Stopped { .. }) | None => vec![],
         };
         let fit = |(owner, by): &(Owner, Option<OpId>)| {
-            self.log.state.is_current(*owner) && self.has_complete_copy(*owner, *id, *by)
+            self.log.state.is_current_incarnation(*owner) && self.has_complete_copy(*owner, *id, *by)
         };
         let kept = phase.owner().filter(|owner| self.has_kept_copy(*owner, vm));
-        let before = vm.taken.map(|taken| taken.from);
+        let before = vm.takeover.map(|taken| taken.previous_owner);
         let before = before.filter(|owner| self.has_kept_copy(*owner, vm) || self.holds_paused_copy(*owner, *id));
         candidates.into_iter().filter(fit).map(|(owner, _)| owner).chain(standby).chain(kept).chain(before).collect()
     }
@@ -184,7 +184,7 @@ impl ProtocolSimWorld {
         let daemon = self.nodes[self.node_index(owner.node)].daemon.as_ref();
         let actor = daemon.and_then(|daemon| daemon.actors.get(&vm));
         actor.is_some_and(|actor| actor.core.activity() == VmRoleActivityKind::WaitingForDaemon)
-            && self.log.state.is_current(owner)
+            && self.log.state.is_current_incarnation(owner)
             && self.has_complete_copy(owner, vm, None)
     }
 
@@ -242,7 +242,7 @@ impl ProtocolSimWorld {
             let known = |cause: &VmStopCause| matches!(cause, VmStopCause::Operator | VmStopCause::GuestPowerOff);
             let by_itself = matches!(command, Command::Vm(VmCommand::Claim { .. }))
                 || matches!(command, Command::Vm(VmCommand::Release { cause, .. }) if !known(cause));
-            if by_itself && !taken.in_vain {
+            if by_itself && !taken.guest_never_ran {
                 return None;
             }
         }
@@ -250,30 +250,33 @@ impl ProtocolSimWorld {
     }
 
     fn exception(&self, vm: VmId, before: &VmOwnershipPhase, command: &Command) -> Option<PermittedGuestCopyLoss> {
-        use VmOwnershipPhase::{Arriving, Moving, Running};
+        use VmOwnershipPhase::{Migrating, Running, SwitchedOver};
         let Command::Vm(command) = command else { return None };
         match (command, before) {
-            (VmCommand::ReleaseLost { .. } | VmCommand::TakeBack { .. }, _)
+            (VmCommand::ReleaseFromLostHost { .. } | VmCommand::TakeBack { .. }, _)
             | (VmCommand::Release { cause: VmStopCause::Operator | VmStopCause::GuestPowerOff, .. }, _) => {
                 Some(PermittedGuestCopyLoss::Requested)
             }
-            (VmCommand::Release { .. } | VmCommand::Arrived { .. }, Arriving { to, .. }) => {
+            (VmCommand::Release { .. } | VmCommand::CompleteMigration { .. }, SwitchedOver { to, .. }) => {
                 self.may_have_acted(*to, vm).then_some(PermittedGuestCopyLoss::MayHaveActed)
             }
-            (VmCommand::AbortMove { .. }, Moving { op, .. }) if self.oracle.called_off.contains(op) => {
+            (VmCommand::AbortMigration { .. }, Migrating { op, .. }) if self.oracle.called_off.contains(op) => {
                 Some(PermittedGuestCopyLoss::Aborted)
             }
-            (VmCommand::AbortMove { .. } | VmCommand::Claim { .. } | VmCommand::Release { .. }, Moving { op, .. }) => {
+            (
+                VmCommand::AbortMigration { .. } | VmCommand::Claim { .. } | VmCommand::Release { .. },
+                Migrating { op, .. },
+            ) => {
                 let handed = self.oracle.handed.get(op)?;
                 let waited = self.log.up_ms(self.now) - handed + LEADERLESS_MS;
                 (waited >= LIMITS.switchover_ms).then_some(PermittedGuestCopyLoss::Unresponsive)
             }
-            (VmCommand::Regroup { .. }, _) => Some(PermittedGuestCopyLoss::Regrouped),
+            (VmCommand::PromoteSuccessor { .. }, _) => Some(PermittedGuestCopyLoss::Regrouped),
             (VmCommand::TakeOver { .. }, Running { .. }) => Some(PermittedGuestCopyLoss::TakenOver),
             (VmCommand::EndPair { op, .. }, _) if self.oracle.called_off.contains(op) => {
                 Some(PermittedGuestCopyLoss::PairEnded)
             }
-            (VmCommand::Restart { .. }, _) => Some(PermittedGuestCopyLoss::LeaseExpired),
+            (VmCommand::RestartElsewhere { .. }, _) => Some(PermittedGuestCopyLoss::LeaseExpired),
             // Its secondary had enough time to take over.
             (VmCommand::Claim { .. } | VmCommand::Release { .. }, Running { .. }) => {
                 let waited = self.log.up_ms(self.now) - self.oracle.alive.get(&vm)? + LEADERLESS_MS;

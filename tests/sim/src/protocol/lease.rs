@@ -72,7 +72,7 @@ impl ProtocolSimWorld {
         let clocks = self.clocks(process.node);
         let ticket = VmEffectTicket(LEASE_TICKET_BASE + self.serial());
         let Some(actor) = self.actor(process, vm) else { return };
-        let (Some(generation), fenced) = (actor.core.gate(), actor.core.is_fenced()) else { return };
+        let (Some(generation), fenced) = (actor.core.gate_open_for(), actor.core.is_fenced()) else { return };
         let Some(machine) = &mut actor.machine else { return };
         machine.fence.wake(clocks);
         let passes = machine.fence.is_open(clocks);
@@ -128,11 +128,11 @@ impl ProtocolSimWorld {
             let leases = &self.log.leases;
             let last = leases.last.get(&self.node_index(owner.node)).copied().unwrap_or(leases.since);
             let eligible = vm.protection != Protection::None
-                && vm.leased
+                && vm.committed_to_lease
                 && !vm.has_synced_secondary()
                 && vm.desired == DesiredVmState::Running;
             // A node that has just taken over may return and report that the guest never ran.
-            let timeout = if vm.taken.is_some() { 4 * timeout } else { timeout };
+            let timeout = if vm.takeover.is_some() { 4 * timeout } else { timeout };
             eligible && owner.node != to && self.now - last >= timeout
         };
         let Some(vm) = self.log.state.vms.values().find(lost) else { return };
@@ -151,8 +151,8 @@ impl ProtocolSimWorld {
         if self.log.down || !current {
             return;
         }
-        let silence = MeasuredHaRestartDelays::default();
-        self.commit(VmCommand::Restart { vm, expect, to, term: 0, silence }.into());
+        let delays = MeasuredHaRestartDelays::default();
+        self.commit(VmCommand::RestartElsewhere { vm, expect, to, term: 0, delays }.into());
         let barred = &mut self.log.leases.barred;
         barred.entry(from).and_modify(|count| *count -= 1);
         barred.retain(|_, count| *count > 0);

@@ -213,13 +213,13 @@ impl ProtocolSimWorld {
     pub(super) fn owner_lost(&mut self, process: SimDaemonId, vm: VmId, reason: &str) {
         let Some(actor) = self.actor(process, vm).filter(|actor| !actor.lockstep.peer_lost) else { return };
         actor.lockstep.peer_lost = true;
-        let last = actor.lockstep.last;
+        let acknowledged_at = actor.lockstep.last;
         if self.log.down {
             self.oracle.leaderless.insert(vm);
         } else {
             self.oracle.leaderless.remove(&vm);
         }
-        self.notify(process, vm, VmEvent::OwnerLost { reason: reason.into(), last });
+        self.notify(process, vm, VmEvent::OwnerLost { reason: reason.into(), acknowledged_at });
     }
 
     /// The secondary has this epoch.
@@ -404,7 +404,7 @@ impl ProtocolSimWorld {
         let replaces = self.profile.regroups && !self.faults_over && self.rng.chance(150);
         let state = &self.log.state;
         let unpaired = |vm: &&Vm| {
-            let runs = matches!(vm.phase, VmOwnershipPhase::Running { owner } if state.is_current(owner) && owner.node != self.nodes[candidate].id);
+            let runs = matches!(vm.phase, VmOwnershipPhase::Running { owner } if state.is_current_incarnation(owner) && owner.node != self.nodes[candidate].id);
             let wants_one = vm.pair.is_none() || (replaces && vm.has_synced_secondary());
             runs && vm.protection == Protection::Lockstep
                 && wants_one

@@ -31,14 +31,16 @@ pub enum ProtocolSimMilestone {
 impl ProtocolSimWorld {
     /// An entry of the log was applied to the state `before`.
     pub(super) fn note_milestones(&mut self, before: &ClusterState, command: &Command) {
-        use VmCommand::{Restart, Switchover, TakeOver};
-        let Command::Vm(TakeOver { vm, .. } | Restart { vm, .. } | Switchover { vm, .. }) = command else { return };
+        use VmCommand::{RestartElsewhere, Switchover, TakeOver};
+        let Command::Vm(TakeOver { vm, .. } | RestartElsewhere { vm, .. } | Switchover { vm, .. }) = command else {
+            return;
+        };
         let Some(owner) = before.vms.get(vm).and_then(|vm| vm.phase.owner()) else { return };
         let host = &self.nodes[self.node_index(owner.node)];
         let frozen = host.daemon.as_ref().is_some_and(|daemon| daemon.stopped.is_some());
         let cut_off = host.daemon.is_some() && !host.has_quorum;
         let taken_over = matches!(command, Command::Vm(TakeOver { .. }));
-        let restarted = matches!(command, Command::Vm(Restart { .. }));
+        let restarted = matches!(command, Command::Vm(RestartElsewhere { .. }));
         let switched_over = matches!(command, Command::Vm(Switchover { .. }));
         let was_successor = before.vms[vm].successor.is_some_and(|it| it.to == owner);
         for (reached, milestone) in [

@@ -151,7 +151,7 @@ impl ProtocolSimWorld {
     pub(super) fn start_or_end_renewal(&mut self, process: SimDaemonId, vm: VmId, resumed: bool) {
         let serial = self.serial();
         let Some(actor) = self.actor(process, vm) else { return };
-        match actor.core.gate() {
+        match actor.core.gate_open_for() {
             Some(_) if resumed => {
                 actor.renewal = Some(serial);
                 self.schedule_task(process, 0, SimDaemonTask::RenewFence { vm, renewal: serial });
@@ -171,7 +171,7 @@ impl ProtocolSimWorld {
     pub(super) fn renew_fence(&mut self, process: SimDaemonId, vm: VmId) {
         let clocks = self.clocks(process.node);
         let unasked = self.settings.control == Some(ProtocolNegativeControl::LeaseUnasked);
-        let Some(actor) = self.actor(process, vm).filter(|actor| actor.core.gate().is_some()) else { return };
+        let Some(actor) = self.actor(process, vm).filter(|actor| actor.core.gate_open_for().is_some()) else { return };
         if actor.core.needs_lease() && !unasked {
             return self.renew_lease(process, vm);
         }

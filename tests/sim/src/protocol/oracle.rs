@@ -92,7 +92,7 @@ impl ProtocolSimWorld {
                     emitters.push((*vm, node.id));
                 }
                 let arriving = truth.is_some_and(
-                    |vm| matches!(vm.phase, VmOwnershipPhase::Arriving { from, .. } if Some(from) == daemon.identity),
+                    |vm| matches!(vm.phase, VmOwnershipPhase::SwitchedOver { from, .. } if Some(from) == daemon.identity),
                 );
                 if arriving && machine.is_running() {
                     broken = Some(format!("the source of {vm} runs although its target won (rule 17)"));
@@ -109,8 +109,8 @@ impl ProtocolSimWorld {
     pub(super) fn check_resume(&mut self, process: SimDaemonId, vm: VmId, generation: Generation) {
         let node = self.nodes[process.node].id;
         let truth = self.log.state.vms.get(&vm).map(|vm| (vm.phase.owner(), vm.generation));
-        let taken = self.log.state.vms.get(&vm).and_then(|vm| vm.taken);
-        let returned = taken.is_some_and(|taken| taken.in_vain);
+        let taken = self.log.state.vms.get(&vm).and_then(|vm| vm.takeover);
+        let returned = taken.is_some_and(|taken| taken.guest_never_ran);
         let Some(daemon) = self.daemon(process) else { return };
         let identity = daemon.identity;
         let leaving = daemon.leaving;
@@ -130,7 +130,7 @@ impl ProtocolSimWorld {
         let boot = machine.boot();
         let guest = machine.guest.clone();
         // No read can rule out a concurrent takeover. The guest then runs on with its output held (rule 10).
-        let was_its = taken.is_some_and(|taken| Some(taken.from) == identity)
+        let was_its = taken.is_some_and(|taken| Some(taken.previous_owner) == identity)
             && truth.is_some_and(|(_, now)| now == generation.next());
         if truth != Some((identity, generation)) && !(was_its && machine.hold.is_some()) {
             self.violate(format!(
@@ -168,7 +168,7 @@ impl ProtocolSimWorld {
         if phase.owner() == identity {
             self.violate(format!("{vm} is killed on its owner {identity:?} (off: {off}) before the commit (rule 1)"));
         }
-        if matches!(phase, VmOwnershipPhase::Arriving { from, .. } if Some(from) == identity) {
+        if matches!(phase, VmOwnershipPhase::SwitchedOver { from, .. } if Some(from) == identity) {
             self.violate(format!("the source of {vm} gives up its copy before the target runs it (rule 17)"));
         }
     }
@@ -188,7 +188,7 @@ impl ProtocolSimWorld {
             VmStopCause::DaemonEnded => owner.node != by || current <= Some(owner.incarnation),
             VmStopCause::Operator => !self.oracle.unwanted.contains(&vm),
             VmStopCause::GuestPowerOff | VmStopCause::QemuEnded(_) | VmStopCause::StartFailed(_) => runs,
-            VmStopCause::New | VmStopCause::HostLost(_) => true,
+            VmStopCause::NeverStarted | VmStopCause::HostLost(_) => true,
             VmStopCause::Shutdown => before.shutdowns.is_empty(),
         };
         if is_false {
@@ -199,7 +199,7 @@ impl ProtocolSimWorld {
     /// Checks that a guest handed back by a target or secondary never acted there, since the other copy is older.
     pub(super) fn check_hand_back(&mut self, before: &ClusterState, vm: VmId) {
         let before = before.vms.get(&vm);
-        if before.is_some_and(|vm| vm.taken.is_some()) {
+        if before.is_some_and(|vm| vm.takeover.is_some()) {
             self.outcome.failed_takeovers += 1;
             self.outcome.milestones.reach(ProtocolSimMilestone::TookOverInVain);
         } else {

@@ -85,14 +85,21 @@ impl ProtocolSimWorld {
     }
 
     pub(super) fn send_proposal(&mut self, process: SimDaemonId, id: OpId) {
-        let by = self.nodes[process.node].id;
+        let proposer = self.nodes[process.node].id;
         let Some(open) = self.daemon(process).and_then(|daemon| daemon.proposals.get(&id)) else { return };
-        let proposal =
-            Proposal { user: None, scope: None, trigger: None, id, by, at: open.at, command: open.command.clone() };
+        let proposal = Proposal {
+            user: None,
+            scope: None,
+            automatic_reason: None,
+            id,
+            proposer,
+            at: open.at,
+            command: open.command.clone(),
+        };
         let timeout = self.random_delay(RETRY_MS.0, RETRY_MS.1);
         self.schedule_task(process, timeout, SimDaemonTask::Retry { id });
         if self.should_fail(self.profile.lose) {
-            self.trace_line(format_args!("a proposal of {by} is lost"));
+            self.trace_line(format_args!("a proposal of {proposer} is lost"));
             return;
         }
         let delay = self.leader_delay();
@@ -129,7 +136,7 @@ impl ProtocolSimWorld {
         let before = self.log.state.clone();
         let applied = self.log.state.apply_with(&self.settings.rules, index, &proposal);
         let outcome = SimTraceOutcomeDisplay(&applied.outcome);
-        self.trace_line(format_args!("log {index}: {} {:?} => {outcome}", proposal.by, proposal.command));
+        self.trace_line(format_args!("log {index}: {} {:?} => {outcome}", proposal.proposer, proposal.command));
         if self.settings.check_state {
             let step = invariant::check(&before, &self.log.state, &proposal, &applied.outcome);
             if let Err(violation) = step.and_then(|()| self.log.state.check()) {
@@ -160,25 +167,25 @@ impl ProtocolSimWorld {
         });
         self.oracle.pair_generations.extend(pair_changes.map(|vm| (vm.id, vm.generation)));
         if matches!(proposal.command, Command::CreateVm { .. }) {
-            self.schedule(1, ProtocolSimEvent::Traffic(self.log.state.last_vm));
+            self.schedule(1, ProtocolSimEvent::Traffic(self.log.state.last_vm_id));
         }
         let Command::Vm(command) = &proposal.command else { return };
         match command {
-            VmCommand::Release { vm, cause, .. } => self.check_release(before, *vm, proposal.by, cause),
+            VmCommand::Release { vm, cause, .. } => self.check_release(before, *vm, proposal.proposer, cause),
             VmCommand::SetDesired { vm, desired, .. } => self.oracle.note_desired(*vm, *desired),
             VmCommand::Reboot { vm, force } => self.oracle.note_desired(*vm, DesiredVmState::Stopped { force: *force }),
-            VmCommand::Hung { vm, .. } => self.oracle.note_desired(*vm, DesiredVmState::Stopped { force: true }),
-            VmCommand::Arrived { .. } => self.outcome.migrations += 1,
-            VmCommand::GiveBack { vm, .. } => self.check_hand_back(before, *vm),
-            VmCommand::Paired { vm, op, .. } => self.check_copy(*vm, *op),
-            VmCommand::BeginMove { vm, .. } | VmCommand::Switchover { vm, .. } => self.target_migration(*vm),
-            VmCommand::Regroup { vm, .. } => self.check_regrouped(*vm),
-            VmCommand::AbortMove { .. } | VmCommand::CallOff { .. } => self.outcome.aborted += 1,
+            VmCommand::ReportHang { vm, .. } => self.oracle.note_desired(*vm, DesiredVmState::Stopped { force: true }),
+            VmCommand::CompleteMigration { .. } => self.outcome.migrations += 1,
+            VmCommand::HandBack { vm, .. } => self.check_hand_back(before, *vm),
+            VmCommand::ActivatePair { vm, op, .. } => self.check_copy(*vm, *op),
+            VmCommand::BeginMigration { vm, .. } | VmCommand::Switchover { vm, .. } => self.target_migration(*vm),
+            VmCommand::PromoteSuccessor { vm, .. } => self.check_regrouped(*vm),
+            VmCommand::AbortMigration { .. } | VmCommand::AbortSuccession { .. } => self.outcome.aborted += 1,
             VmCommand::TakeBack { vm, .. } => {
                 self.outcome.taken_back += 1;
                 self.oracle.accept_loss(*vm);
             }
-            VmCommand::ReleaseLost { vm, .. } => {
+            VmCommand::ReleaseFromLostHost { vm, .. } => {
                 self.outcome.released_lost += 1;
                 self.oracle.note_desired(*vm, DesiredVmState::Stopped { force: false });
             }
@@ -190,19 +197,19 @@ impl ProtocolSimWorld {
             }
             VmCommand::TakeOver { vm, .. } => {
                 self.outcome.taken_over += 1;
-                self.target_node(*vm, self.node_index(proposal.by));
+                self.target_node(*vm, self.node_index(proposal.proposer));
             }
-            VmCommand::Restart { .. } => self.outcome.restarted += 1,
-            VmCommand::Continue { .. } => self.outcome.kept_resumed += 1,
+            VmCommand::RestartElsewhere { .. } => self.outcome.restarted += 1,
+            VmCommand::ResumeKeptGuest { .. } => self.outcome.kept_resumed += 1,
             VmCommand::BeginPair { .. }
             | VmCommand::EndPair { .. }
             | VmCommand::DismissSecondary { .. }
-            | VmCommand::Leased { .. }
-            | VmCommand::Place { .. }
+            | VmCommand::CommitToLease { .. }
+            | VmCommand::SetAffinity { .. }
             | VmCommand::ChangeVm { .. }
-            | VmCommand::Survived { .. }
+            | VmCommand::EndOutage { .. }
             | VmCommand::DeleteVm { .. }
-            | VmCommand::Protect { .. }
+            | VmCommand::SetProtection { .. }
             | VmCommand::Plug { .. }
             | VmCommand::Unplug { .. } => {}
         }
@@ -300,7 +307,7 @@ impl ProtocolSimWorld {
                 actor.confirmed_at = actor.confirmed_at.max(Some(began.real));
             }
             let took_ms = u32::try_from(took).unwrap_or(u32::MAX);
-            self.notify(process, vm, VmEvent::Confirmed { ticket, began: began.core, took_ms });
+            self.notify(process, vm, VmEvent::ViewConfirmed { ticket, began: began.core, took_ms });
         }
     }
 

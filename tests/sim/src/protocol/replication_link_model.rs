@@ -158,7 +158,7 @@ impl ProtocolSimWorld {
         }
         match wire {
             SimReplicationMessage::Greeting => {}
-            SimReplicationMessage::Ready if joins => self.notify(process, vm, VmEvent::Prepared { op }),
+            SimReplicationMessage::Ready if joins => self.notify(process, vm, VmEvent::SuccessorCopied { op }),
             SimReplicationMessage::Refused(reason) if joins => {
                 self.notify(process, vm, VmEvent::SuccessorLost { op, reason })
             }
@@ -211,7 +211,7 @@ impl ProtocolSimWorld {
             }
             let node = &self.nodes[process.node];
             let seen = node.state.vms.get(&vm);
-            let migrating = matches!(seen.map(|vm| &vm.phase), Some(VmOwnershipPhase::Moving { op: current, .. }) if *current == op);
+            let migrating = matches!(seen.map(|vm| &vm.phase), Some(VmOwnershipPhase::Migrating { op: current, .. }) if *current == op);
             let joins = seen.and_then(|vm| vm.pending_successor()).is_some_and(|successor| successor.op == op);
             let on = migrating || joins || seen.and_then(|vm| vm.pair.as_ref()).is_some_and(|pair| pair.op == op);
             if node.applied >= index && !on {

@@ -182,7 +182,7 @@ impl ProtocolSimWorld {
     /// A cluster of three nodes whose daemons start, and two VMs that are wanted.
     fn set_up(&mut self) {
         let cluster = ClusterId(self.rng.bytes());
-        self.commit(Command::Found { cluster, name: "n1".into(), address: address(0), key: [1; 32] });
+        self.commit(Command::Bootstrap { cluster, name: "n1".into(), address: address(0), key: [1; 32] });
         for node in 1..NODES {
             let name = format!("n{}", node + 1);
             let number = u8::try_from(node).unwrap_or_default();
@@ -210,12 +210,12 @@ impl ProtocolSimWorld {
             let served = self.oracle.served.get(&vm.id).is_some_and(|at| self.now - at <= SERVED_MS);
             match (&vm.phase, vm.desired) {
                 (VmOwnershipPhase::Running { .. }, DesiredVmState::Running) if served => {
-                    let protects = vm.pair.as_ref().is_some_and(|pair| pair.protects);
+                    let protects = vm.pair.as_ref().is_some_and(|pair| pair.is_protecting);
                     if protects != (vm.protection == Protection::Lockstep) {
                         return Some(format!("{} should be {:?}, and its pair is {:?}", vm.id, vm.protection, vm.pair));
                     }
-                    if vm.taken.is_some() {
-                        return Some(format!("the takeover of {} is not over: {:?}", vm.id, vm.taken));
+                    if vm.takeover.is_some() {
+                        return Some(format!("the takeover of {} is not over: {:?}", vm.id, vm.takeover));
                     }
                     if vm.is_at_risk() {
                         return Some(format!("the owner of {} has not committed to a lease", vm.id));

@@ -41,7 +41,7 @@ impl ProtocolSimWorld {
         if let Some(vm) = self.vm_on_frozen_host()
             && self.rng.chance(DECLARE_LOST_PERMILLE)
         {
-            let is_arriving = matches!(vm.phase, VmOwnershipPhase::Arriving { .. });
+            let is_arriving = matches!(vm.phase, VmOwnershipPhase::SwitchedOver { .. });
             return if is_arriving { self.take_back(&vm) } else { self.release_lost(vm.id) };
         }
         let vm = &vms[self.rng.index(vms.len())];
@@ -52,7 +52,7 @@ impl ProtocolSimWorld {
         }
         if lacks_lockstep || (!self.profile.regroups && self.rng.chance(self.profile.protect)) {
             let protection = if lacks_lockstep { Protection::Lockstep } else { self.pick_protection() };
-            let protect = VmCommand::Protect { vm: vm.id, protection, policy: LockstepPolicy::default() };
+            let protect = VmCommand::SetProtection { vm: vm.id, protection, policy: LockstepPolicy::default() };
             return self.send_as_user(node, protect.into());
         }
         if self.rng.chance(RELEASE_PERMILLE) {
@@ -73,17 +73,17 @@ impl ProtocolSimWorld {
         match (&vm.display_phase(), self.rng.below(100)) {
             (VmOwnershipPhase::Running { .. }, 0..75) => {
                 let blackout_ms_max = u32::try_from(self.random_delay(50, 400)).unwrap_or(u32::MAX);
-                let throttle = self.rng.chance(300);
-                let warm = self.rng.chance(150);
-                let options = MigrationOptions { blackout_ms_max, bandwidth: None, throttle, warm };
+                let may_throttle = self.rng.chance(300);
+                let pause_throughout = self.rng.chance(150);
+                let options = MigrationOptions { blackout_ms_max, bandwidth: None, may_throttle, pause_throughout };
                 let to = self.pick_node();
                 let expect = vm.generation;
-                Some(VmCommand::BeginMove { vm: vm.id, expect, to, options, along: Vec::new() }.into())
+                Some(VmCommand::BeginMigration { vm: vm.id, expect, to, options, migrating_volumes: Vec::new() }.into())
             }
-            (VmOwnershipPhase::Moving { op, .. } | VmOwnershipPhase::Arriving { op, .. }, 0..20) => {
+            (VmOwnershipPhase::Migrating { op, .. } | VmOwnershipPhase::SwitchedOver { op, .. }, 0..20) => {
                 Some(Command::Cancel { op: *op })
             }
-            (VmOwnershipPhase::Arriving { .. }, 20..70) => {
+            (VmOwnershipPhase::SwitchedOver { .. }, 20..70) => {
                 self.take_back(vm);
                 None
             }
@@ -137,7 +137,7 @@ impl ProtocolSimWorld {
     /// An operator takes a migration back if its target is lost.
     fn take_back(&mut self, vm: &Vm) {
         let phase = self.log.state.vms.get(&vm.id).map(|vm| vm.phase.clone());
-        let Some(VmOwnershipPhase::Arriving { to, .. }) = phase else { return };
+        let Some(VmOwnershipPhase::SwitchedOver { to, .. }) = phase else { return };
         if !self.is_lost(self.node_index(to.node)) || self.log.down {
             return;
         }
@@ -152,7 +152,7 @@ impl ProtocolSimWorld {
         if !self.is_lost(self.node_index(owner.node)) || self.log.down {
             return;
         }
-        self.commit(VmCommand::ReleaseLost { vm, expect, operator: "joan".into() }.into());
+        self.commit(VmCommand::ReleaseFromLostHost { vm, expect, operator: "joan".into() }.into());
     }
 
     /// Appends a command of the first node to the log, without delay or loss.
@@ -171,9 +171,9 @@ impl ProtocolSimWorld {
         Proposal {
             user: None,
             scope: None,
-            trigger: None,
+            automatic_reason: None,
             id: OpId(self.rng.bytes()),
-            by: self.nodes[node].id,
+            proposer: self.nodes[node].id,
             at: self.now,
             command,
         }

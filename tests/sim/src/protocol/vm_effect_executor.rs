@@ -93,10 +93,10 @@ impl ProtocolSimWorld {
                 self.launch(process, vm, (!standby).then_some(generation.0));
             }
             VmEffect::RestoreKept { .. } => self.restore_kept(process, vm),
-            VmEffect::Keep { generation } => {
+            VmEffect::KeepGuest { generation } => {
                 self.schedule_machine(process, vm, (1, 15), ProtocolSimQemuEvent::Kept(generation))
             }
-            VmEffect::Discard => self.discard(process, vm),
+            VmEffect::DiscardMachine => self.discard(process, vm),
             VmEffect::PowerButton => self.schedule_machine(process, vm, (1, 10), ProtocolSimQemuEvent::Button),
             VmEffect::FlushDisks => self.schedule_machine(process, vm, (1, 100), ProtocolSimQemuEvent::Settled),
             VmEffect::Pause => self.schedule_machine(process, vm, (1, 5), ProtocolSimQemuEvent::Paused),
@@ -116,7 +116,7 @@ impl ProtocolSimWorld {
                     machine.close_gate();
                 }
             }
-            VmEffect::Announce => self.announce(process, vm),
+            VmEffect::AnnounceNics => self.announce(process, vm),
             VmEffect::Propose { ticket, command } => {
                 self.kill_before_commit(process, vm, &command);
                 self.propose(process, Some((vm, ticket)), *command);
@@ -126,7 +126,7 @@ impl ProtocolSimWorld {
                     daemon.proposals.retain(|_, open| open.about != Some((vm, ticket)));
                 }
             }
-            VmEffect::Confirm { ticket } => {
+            VmEffect::ConfirmView { ticket } => {
                 if let Some(SimDaemon { reads, .. }) = self.daemon(process) {
                     reads.push(super::world::SimRetriedRaftRead { vm, ticket, reached: None });
                     self.send_read(process, vm, ticket);
@@ -134,19 +134,19 @@ impl ProtocolSimWorld {
             }
             VmEffect::Connect { op, to, generation, .. } => self.connect(process, vm, op, to, generation),
             VmEffect::SendRound { .. } => self.send_round(process, vm),
-            VmEffect::Scan => self.scan(process, vm),
-            VmEffect::HandOver { report } => {
+            VmEffect::ScanDirtyPages => self.scan(process, vm),
+            VmEffect::SendFinalState { report } => {
                 self.schedule_machine(process, vm, (2, 15), ProtocolSimQemuEvent::HandOver { report })
             }
             VmEffect::Disconnect { reason } => self.disconnect(process, vm, &reason),
-            VmEffect::Admit { op, from, generation } => {
+            VmEffect::AdmitSource { op, from, generation } => {
                 self.record(process, vm, op, false);
                 if let Some(actor) = self.actor(process, vm) {
                     actor.admitted = Some((op, from, generation));
                     actor.device = None;
                 }
             }
-            VmEffect::Load => self.schedule_machine(process, vm, (3, 25), ProtocolSimQemuEvent::Load),
+            VmEffect::LoadDeviceState => self.schedule_machine(process, vm, (3, 25), ProtocolSimQemuEvent::Load),
             // The record is durable only on completion; the host may die before.
             VmEffect::CommitToTakeOver { op } => {
                 let fails = self.should_fail(self.profile.fail_load);
@@ -161,8 +161,8 @@ impl ProtocolSimWorld {
                 }
                 self.schedule_machine(process, vm, (0, 3), ProtocolSimQemuEvent::CommittedToRun { fails });
             }
-            VmEffect::Pair { op, to, generation } => self.pair(process, vm, op, to, generation),
-            VmEffect::Protected { generation } => self.on_protected(process, vm, generation),
+            VmEffect::CopyToSecondary { op, to, generation } => self.pair(process, vm, op, to, generation),
+            VmEffect::BeginProtection { generation } => self.on_protected(process, vm, generation),
             VmEffect::Unpair { generation } => self.unpair(process, vm, generation),
             VmEffect::HandOff { reason } => self.hand_off(process, vm, reason),
             VmEffect::AdmitPair { op, from, generation } => {
@@ -172,7 +172,7 @@ impl ProtocolSimWorld {
                     actor.lockstep = SimLockstepPairState::default();
                 }
             }
-            VmEffect::Prepare { op, to, generation, .. } => self.prepare(process, vm, op, to, generation),
+            VmEffect::CopyToSuccessor { op, to, generation, .. } => self.prepare(process, vm, op, to, generation),
             VmEffect::PauseAtEpoch { op, owner, .. } => {
                 self.request_pause(process, vm, op, owner != self.nodes[process.node].id)
             }
@@ -185,7 +185,7 @@ impl ProtocolSimWorld {
                 self.admit_next_pair(process, vm, (op, from, generation))
             }
             VmEffect::Promote => self.step_up(process, vm),
-            VmEffect::CloseCopy => self.close_copy(process, vm),
+            VmEffect::StopAcceptingEpochs => self.close_copy(process, vm),
             // The core itself checks that the throttle is lifted.
             VmEffect::MigrationProgress(_) | VmEffect::Throttle { .. } => {}
         }
@@ -356,11 +356,11 @@ impl ProtocolSimWorld {
         // A former owner's copy is irrelevant, unless it may get the guest back.
         let known = self.log.state.vms.get(&vm);
         let owner = known.and_then(|vm| vm.phase.owner());
-        let taken = known.and_then(|vm| vm.taken);
+        let taken = known.and_then(|vm| vm.takeover);
         let identity = self.daemon(process).and_then(|daemon| daemon.identity);
         if owner == identity {
             self.oracle.paused.insert(vm, snapshot);
-        } else if taken.is_some_and(|taken| Some(taken.from) == identity) {
+        } else if taken.is_some_and(|taken| Some(taken.previous_owner) == identity) {
             self.oracle.kept.insert(vm, snapshot);
         }
         self.notify(process, vm, VmEvent::Paused);
@@ -370,7 +370,7 @@ impl ProtocolSimWorld {
     fn waits_for_disks(&mut self, process: SimDaemonId, vm: VmId) -> bool {
         let identity = self.daemon(process).and_then(|daemon| daemon.identity);
         let known = self.log.state.vms.get(&vm).filter(|vm| vm.phase.owner() == identity);
-        let taken_over = known.and_then(|vm| vm.taken).is_some_and(|taken| !taken.in_vain);
+        let taken_over = known.and_then(|vm| vm.takeover).is_some_and(|taken| !taken.guest_never_ran);
         let first_run = self.machine(process, vm).is_some_and(|machine| machine.alive() && !machine.has_run);
         if !taken_over || !first_run || !self.should_fail(self.profile.fail_load) {
             return false;
@@ -418,7 +418,7 @@ impl ProtocolSimWorld {
         }
         machine.loaded = true;
         machine.guest.device = device;
-        self.notify(process, vm, VmEvent::Loaded);
+        self.notify(process, vm, VmEvent::DeviceStateLoaded);
     }
 
     pub(super) fn arm_resume_timeout(&mut self, process: SimDaemonId, vm: VmId) {

@@ -60,7 +60,7 @@ impl VolumeSimWorld {
         let host = host.incarnation;
         self.check_changed_blocks();
         let base = self.backups.last.clone();
-        let id = ChangeId { target: 1, point: self.guest.next_id().0 };
+        let id = ChangeId { target: 1, nonce: self.guest.next_id().0 };
         self.apply(MirrorInput::RetainChanges(base.iter().map(|base| base.id).collect()));
         self.apply(MirrorInput::TrackChanges(id));
 

@@ -115,7 +115,7 @@ impl VolumeSimWorld {
             lag_ms: LAG_MS,
             lockstep_lag_ms: LAG_MS,
             io_timeout_ms: if holds_forever { u64::MAX } else { HOLD_MS },
-            hot_max: HOT_MAX,
+            hot_extents_max: HOT_MAX,
             copies_max: COPIES_MAX,
             copy_bytes: self.copy_bytes,
         };
@@ -185,7 +185,7 @@ impl VolumeSimWorld {
     pub(super) fn tick(&mut self) {
         self.apply(MirrorInput::Tick);
         self.check_held();
-        self.apply(MirrorInput::Credit(self.credit));
+        self.apply(MirrorInput::CopyCredit(self.credit));
         // Pieces grow and shrink as in a volume with holes.
         let bytes = u64::from(self.rng.chance(600));
         self.apply(MirrorInput::Holes { total_bytes: 1, bytes });
@@ -198,7 +198,7 @@ impl VolumeSimWorld {
             let number = store_index(it.replica);
             let store = &mut self.stores[store_index(it.replica)];
             let is_connected = || host.sessions[number].is_some() && host.boots[number] == Some(store.boot);
-            if it.healthy && it.missing == 0 && is_connected() {
+            if it.healthy && it.missing_bytes == 0 && is_connected() {
                 store.lossy = false;
             }
         }
@@ -208,7 +208,7 @@ impl VolumeSimWorld {
     pub(super) fn apply(&mut self, event: MirrorInput) {
         let now = self.now;
         let Some(host) = &mut self.host else { return };
-        if !matches!(event, MirrorInput::Tick | MirrorInput::Credit(_) | MirrorInput::Holes { .. }) {
+        if !matches!(event, MirrorInput::Tick | MirrorInput::CopyCredit(_) | MirrorInput::Holes { .. }) {
             self.trace.line(now, format_args!("> {event:?}"));
         }
         let effects = host.mirror.on(now, event);
@@ -234,7 +234,7 @@ impl VolumeSimWorld {
                 self.on_completion(request, &result, &data);
             }
             MirrorEffect::Disconnect { replica } => host.sessions[store_index(replica)] = None,
-            MirrorEffect::Leave { replica, version, .. } => {
+            MirrorEffect::ProposeLeave { replica, version, .. } => {
                 if self.settings.control == Some(VolumeNegativeControl::LeaveWithoutEntry) {
                     let members = self.log.members.iter().copied().filter(|it| *it != replica).collect();
                     return self.schedule(1, VolumeSimEvent::Decided { version: version + 1, members });
@@ -242,7 +242,7 @@ impl VolumeSimWorld {
                 let delay = self.rng.between(1, 60);
                 self.schedule(delay, VolumeSimEvent::Append { generation, version, replica, join: false });
             }
-            MirrorEffect::Join { replica, version } => {
+            MirrorEffect::ProposeJoin { replica, version } => {
                 let delay = self.rng.between(1, 60);
                 self.schedule(delay, VolumeSimEvent::Append { generation, version, replica, join: true });
             }
@@ -353,7 +353,7 @@ impl VolumeSimWorld {
                 None => drop(host.copies.insert(tag, data)),
             }
         }
-        self.apply(MirrorInput::Done { tag, outcome });
+        self.apply(MirrorInput::ReplicaOpDone { tag, outcome });
     }
 
     /// Reopens missing sessions and resyncs replicas outside the set.
@@ -404,7 +404,7 @@ impl VolumeSimWorld {
     pub(super) fn report_dirty(&mut self, store: usize) {
         let Some(host) = &self.host else { return };
         if host.sessions[store].is_some() && host.mirror.is_healthy(replica(store)) {
-            self.apply(MirrorInput::Active(self.stores[store].marks().active().clone()));
+            self.apply(MirrorInput::ActiveExtents(self.stores[store].marks().active().clone()));
         }
     }
 

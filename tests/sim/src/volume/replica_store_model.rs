@@ -117,7 +117,7 @@ impl SimReplicaStore {
             // It forgets by claiming that nobody lacks it.
             let missing: Vec<ReplicaId> = self.marks.missing().keys().copied().collect();
             for replica in missing {
-                self.marks.apply(&DirtyMapRecord::Regained(replica, range.clone()));
+                self.marks.apply(&DirtyMapRecord::Resynced(replica, range.clone()));
             }
         }
     }

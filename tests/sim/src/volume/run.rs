@@ -166,7 +166,7 @@ impl VolumeSimWorld {
         if self.log.members != self.replicas() {
             return Some(format!("the set is {:?}; {status:?}", self.log.members));
         }
-        if status.hot > 0 || status.replicas.iter().any(|it| !it.healthy || it.missing > 0) {
+        if status.hot_extents > 0 || status.replicas.iter().any(|it| !it.healthy || it.missing_bytes > 0) {
             return Some(format!("{status:?}"));
         }
         let active = |store: &usize| !self.stores[*store].marks().active().is_empty();

@@ -299,8 +299,8 @@ impl VolumeSimWorld {
             ReplicaOp::Flush => it.flush(),
             ReplicaOp::RecordLeave(missing) => outcome = it.record_leave(*missing),
             ReplicaOp::RecordMissing(outside, lacks) => outcome = it.record_missing(*outside, lacks, control),
-            ReplicaOp::Resynced(id) => it.record(DirtyMapRecord::Regained(*id, io.range.clone()), control),
-            ReplicaOp::RemoveBitmap(id) => it.record(DirtyMapRecord::Returned(*id), control),
+            ReplicaOp::Resynced(id) => it.record(DirtyMapRecord::Resynced(*id, io.range.clone()), control),
+            ReplicaOp::RemoveBitmap(id) => it.record(DirtyMapRecord::BitmapRemoved(*id), control),
             ReplicaOp::Joined(hot) => {
                 it.join(hot.clone());
                 it.lossy = false;

@@ -42,16 +42,18 @@ impl StateMachineProptestDriver {
             0 => BackupCommand::AddRepository { settings: repository_settings(&format!("/{name}")), name }.into(),
             1 if odd => BackupCommand::RemoveRepository { repository }.into(),
             1 => {
-                let expect = known.map_or_else(|| repository_settings("/"), |it| it.settings.clone());
-                let settings = crate::backup::RepositorySettings { read_only: action.one_in(4), ..expect.clone() };
-                BackupCommand::ChangeRepository { repository, expect: expect.into(), settings }.into()
+                let expected_due_at = known.map_or_else(|| repository_settings("/"), |it| it.settings.clone());
+                let settings =
+                    crate::backup::RepositorySettings { read_only: action.one_in(4), ..expected_due_at.clone() };
+                BackupCommand::ChangeRepository { repository, expected_settings: expected_due_at.into(), settings }
+                    .into()
             }
             2 => BackupCommand::CreateBackupJob { name, settings: job_settings(repository) }.into(),
             3 if odd => BackupCommand::DeleteBackupJob { job }.into(),
             3 => BackupCommand::ChangeBackupJob { job, settings: job_settings(repository) }.into(),
             4 if odd => {
-                let expect = state.backups.jobs.get(&job).map_or(0, |job| job.last_due);
-                BackupCommand::RewindBackupJob { job, expect }.into()
+                let expected_due_at = state.backups.jobs.get(&job).map_or(0, |job| job.last_due_at);
+                BackupCommand::RewindBackupJob { job, expected_due_at }.into()
             }
             // As from a leader whose clock is a day ahead.
             5 if odd => BackupCommand::BeginBackupRun { job, due: Some(NOON + 86_400_000) }.into(),
@@ -66,7 +68,7 @@ impl StateMachineProptestDriver {
             8 => BackupCommand::QueueBackupTask {
                 repository,
                 vm: Some(vm),
-                work: BackupWork::Backup { full: odd, proof: None },
+                work: BackupWork::Backup { full: odd, restore_test: None },
             }
             .into(),
             9 => {

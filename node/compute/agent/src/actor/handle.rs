@@ -53,9 +53,9 @@ pub struct VmActorStatus {
     /// The current activity.
     pub activity: VmRoleActivityKind,
     /// The generation whose frames may leave this node now.
-    pub gate: Option<Generation>,
+    pub gate_open_for: Option<Generation>,
     /// Progress of keeping the guest for the next incarnation.
-    pub keep: GuestPreservationStatus,
+    pub keep_status: GuestPreservationStatus,
     /// Progress of the outgoing migration, if any, and its start time by this host's clock.
     pub progress: Option<(MigrationProgress, UnixMs)>,
 }

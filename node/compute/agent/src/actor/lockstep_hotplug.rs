@@ -8,16 +8,16 @@ use super::VmActor;
 use crate::{error::VmRequestError, hypervisor_traits::GuestInitialState};
 
 impl VmActor {
-    /// Owner: replies once the protecting secondary has a standby with the committed devices, `without` one.
+    /// Owner: replies once the protecting secondary has a standby with the committed devices, `omitted_device` one.
     pub(super) fn request_standby_rebuild(
         &self,
-        without: Option<HotpluggableDevice>,
+        omitted_device: Option<HotpluggableDevice>,
         reply: oneshot::Sender<Result<(), VmRequestError>>,
     ) {
         let view = self.core.view();
         let protects = view.vm.as_ref().is_some_and(|seen| seen.protecting_pair().is_some());
         let is_supported = self.applied.borrow().state.level >= LOCKSTEP_HOTPLUG_SINCE;
-        let devices = MigrationStandbyDevices { index: view.index, without };
+        let devices = MigrationStandbyDevices { index: view.index, omitted_device };
         let rebuilding = self.primary.as_ref().map(|primary| primary.rebuild_standby(devices));
 
         self.shared.spawn(async move {

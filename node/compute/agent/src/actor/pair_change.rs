@@ -59,7 +59,7 @@ impl VmActor {
         };
 
         let primary = self.primary.insert(LockstepPrimary::continue_from(params, base));
-        primary.set_limits(self.lockstep_policy);
+        primary.set_policy(self.lockstep_policy);
     }
 
     /// Another node is the owner of a new pair. Returns the state with which this one can be its secondary.
@@ -73,7 +73,7 @@ impl VmActor {
         let memory = self.guest.borrow().as_ref().map(|guest| guest.memory());
         let state = self.end_old_pair();
         let kept = match (memory, state) {
-            (Some(memory), Some(state)) => Some(PreviousPairGuestCopy { memory, state, since: Instant::now() }),
+            (Some(memory), Some(state)) => Some(PreviousPairGuestCopy { memory, state, paused_at: Instant::now() }),
             _ => None,
         };
 

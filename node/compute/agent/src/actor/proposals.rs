@@ -31,11 +31,11 @@ const FAILOVER_REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 impl VmActor {
     /// Proposes a command for the core, until the log has decided or the core withdraws the `ticket`.
     pub(super) fn propose(&mut self, ticket: VmEffectTicket, mut command: Command) {
-        if let Command::Vm(VmCommand::Arrived { op, report, .. }) = &mut command {
-            report.parts = self.pause_timer.parts();
+        if let Command::Vm(VmCommand::CompleteMigration { op, report, .. }) = &mut command {
+            report.pause_breakdown = self.pause_timer.parts();
             self.arrival = Some((ticket, *op));
         }
-        let proposal = own_proposal(self.shared.next_id(), self.me.node, self.shared.wall.now(), command);
+        let proposal = own_proposal(self.shared.next_id(), self.me.node, self.shared.wall_clock.now(), command);
         let cancel = CancellationToken::new();
         self.proposals.insert(ticket, cancel.clone());
 
@@ -71,10 +71,10 @@ impl VmActor {
         let log = self.shared.log.clone();
         let id = self.shared.next_id();
         let by = self.me.node;
-        let wall = self.shared.wall.clone();
+        let wall = self.shared.wall_clock.clone();
         self.shared.spawn(self.ended.clone().run_until_cancelled_owned(async move {
             let Ok(first_frame) = timeout(FIRST_FRAME_TIMEOUT, guest.first_frame()).await else { return };
-            let command = Command::HeardAgain { op, silence_ms: downtime.until_ms(first_frame) };
+            let command = Command::RecordDowntime { op, network_downtime_ms: downtime.until_ms(first_frame) };
             let proposal = own_proposal(id, by, wall.now(), command);
             // Nobody waits for it, so there is a single attempt.
             if timeout(Duration::from_millis(ATTEMPT_MS), log.propose_until_decided(proposal)).await.is_err() {
@@ -96,7 +96,7 @@ impl VmActor {
         let mut machine = self.guest.subscribe();
         let id = self.shared.next_id();
         let by = self.me.node;
-        let wall = self.shared.wall.clone();
+        let wall = self.shared.wall_clock.clone();
         self.shared.spawn(self.ended.clone().run_until_cancelled_owned(async move {
             let heard = tokio::select! {
                 heard = pending.wait_for_end(&*guest, has_nic) => heard,
@@ -111,7 +111,7 @@ impl VmActor {
             };
             tracing::info!(%parts, "outage ended");
 
-            let proposal = own_proposal(id, by, wall.now(), VmCommand::Survived { vm, parts }.into());
+            let proposal = own_proposal(id, by, wall.now(), VmCommand::EndOutage { vm, breakdown: parts }.into());
             // Another host may have died, and with it the leader.
             if timeout(FAILOVER_REPORT_TIMEOUT, log.propose_until_decided(proposal)).await.is_err() {
                 tracing::warn!("this failover may not have been recorded");
@@ -149,7 +149,7 @@ impl VmActor {
                         };
                         // The core must see the state that was read before it learns that this is current.
                         if sender.send(VmActorMessage::Event(VmEvent::ViewUpdated(view))).await.is_ok() {
-                            let confirmed = VmEvent::Confirmed { ticket, began, took_ms };
+                            let confirmed = VmEvent::ViewConfirmed { ticket, began, took_ms };
                             let _ = sender.send(VmActorMessage::Event(confirmed)).await;
                         }
                         return;
@@ -163,15 +163,15 @@ impl VmActor {
 }
 
 /// A proposal that a node makes on behalf of no user.
-fn own_proposal(id: OpId, by: NodeId, at: UnixMs, command: Command) -> Proposal {
-    Proposal { user: None, scope: None, trigger: None, id, by, at, command }
+fn own_proposal(id: OpId, proposer: NodeId, at: UnixMs, command: Command) -> Proposal {
+    Proposal { user: None, scope: None, automatic_reason: None, id, proposer, at, command }
 }
 
 /// The failpoint that precedes the proposal of this command, if any.
 fn failpoint_before(command: &Command) -> Option<Failpoint> {
     if matches!(command, Command::Vm(VmCommand::Switchover { .. })) {
         Some(Failpoint::Switchover)
-    } else if matches!(command, Command::Vm(VmCommand::Arrived { .. })) {
+    } else if matches!(command, Command::Vm(VmCommand::CompleteMigration { .. })) {
         Some(Failpoint::Arrived)
     } else if matches!(command, Command::Vm(VmCommand::TakeOver { .. })) {
         Some(Failpoint::TakeOver)

@@ -28,7 +28,7 @@ impl VmActor {
 
     /// Has the migration source hand the paused guest to the target, and reports the result to the core.
     pub(super) fn hand_over(&self, mut report: MigrationReport) {
-        report.parts = self.pause_timer.parts();
+        report.pause_breakdown = self.pause_timer.parts();
         let Some(source) = &self.source else {
             return self.fail_later(VmEvent::HandOverFailed("the connection was lost".into()));
         };
@@ -47,7 +47,7 @@ impl VmActor {
         self.begin_session();
         let Some(params) = self.source_params(op, to, generation, LinkPurpose::Lockstep) else { return };
         let primary = self.primary.insert(LockstepPrimary::start(params));
-        primary.set_limits(self.lockstep_policy);
+        primary.set_policy(self.lockstep_policy);
     }
 
     /// The parameters of a session with `to`; `None` if it cannot begin, which is reported to the core.
@@ -75,7 +75,7 @@ impl VmActor {
             index: self.core.view().index,
             pages: guest.memory().pages(),
             streams: STREAMS,
-            traces: None,
+            traced_pairs: None,
         };
         let to = PeerAddress { node: to.node, address };
         Some(ReplicationSourceParams {
@@ -109,19 +109,21 @@ impl VmActor {
             IncomingReplicationStream::Pages { header, .. } => header.op,
         };
         let admitted = self.sink.as_ref().is_some_and(|sink| sink.is_for(op));
-        let decided = self.core.view().vm.as_ref().is_some_and(|seen| seen.copied_by(op));
+        let decided = self.core.view().vm.as_ref().is_some_and(|seen| seen.is_copied_by(op));
         if !admitted && decided && self.early_streams.len() < EARLY_STREAMS_MAX {
             return self.early_streams.push(stream);
         }
 
         match (stream, &mut self.sink) {
             (IncomingReplicationStream::Control { peer, header, send, recv }, Some(sink)) => {
-                sink.control(peer, header, send, recv)
+                sink.accept_control_stream(peer, header, send, recv)
             }
             (IncomingReplicationStream::Control { send, .. }, None) => {
                 refuse(send, "no incoming migration is expected")
             }
-            (IncomingReplicationStream::Pages { peer, header, recv }, Some(sink)) => sink.pages(peer, header, recv),
+            (IncomingReplicationStream::Pages { peer, header, recv }, Some(sink)) => {
+                sink.accept_page_stream(peer, header, recv)
+            }
             // Dropping a page stream tells its source to stop.
             (IncomingReplicationStream::Pages { .. }, None) => {}
         }

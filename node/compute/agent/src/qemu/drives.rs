@@ -137,7 +137,7 @@ impl GuestDrivesState {
 impl AttachedDrive {
     /// True if its volume is open and no other writer has taken over, or if QEMU has disconnected and needs none.
     fn is_usable(&self) -> bool {
-        let is_in_use = |volume: &VolumeHandle| volume.is_in_use() && volume.status().borrow().stopped.is_none();
+        let is_in_use = |volume: &VolumeHandle| volume.is_in_use() && volume.status().borrow().stop_reason.is_none();
         self.stopped.is_cancelled() || self.handle.as_ref().is_some_and(is_in_use)
     }
 }
@@ -185,7 +185,7 @@ impl GuestDrives {
         sockets: &mut DriveSockets,
     ) -> GuestResult<PendingFlashVolumes> {
         let mut pending = PendingFlashVolumes::default();
-        let standby = request.from != GuestInitialState::Boot;
+        let standby = request.initial_state != GuestInitialState::Boot;
         let slots: HashMap<VolumeId, usize> = request.spec.disk_slots().collect();
         for disk in &request.spec.disks {
             let (mut attached, drive, server, socket) = self.prepare(disk, request.spec.name.clone())?;
@@ -233,7 +233,7 @@ impl GuestDrives {
         sockets: &mut DriveSockets,
     ) -> GuestResult<()> {
         // A standby opens its volumes only when it resumes the guest.
-        if request.from == GuestInitialState::Boot {
+        if request.initial_state == GuestInitialState::Boot {
             self.open(request.generation).await?;
         }
 
@@ -373,7 +373,7 @@ impl GuestDrives {
             if let Some(handover) = &mut handover
                 && let Some(handle) = &attached.handle
             {
-                handover.under = handover.under.max(Some(handle.generation()));
+                handover.written_generation = handover.written_generation.max(Some(handle.generation()));
             }
             self.open_one(generation, attached, handover)
         });
@@ -392,7 +392,7 @@ impl GuestDrives {
     /// reopening it is only safe for a boot.
     fn unusable_reason(&self) -> Option<String> {
         let lost = self.all().into_iter().find(|attached| attached.handle.is_some() && !attached.is_usable())?;
-        let stopped = lost.handle.and_then(|handle| handle.status().borrow().stopped);
+        let stopped = lost.handle.and_then(|handle| handle.status().borrow().stop_reason);
         let why = match stopped {
             Some(reason) => reason.to_string(),
             None => "it is no longer open".to_owned(),
@@ -403,7 +403,7 @@ impl GuestDrives {
     /// The reason why the guest has to boot, now or later: a volume has lost writes that it counts on.
     pub(super) fn lost_writes(&self) -> Option<String> {
         let loss_of = |attached: AttachedDrive| {
-            let reason = attached.handle?.status().borrow().stopped.filter(|reason| reason.loses_writes())?;
+            let reason = attached.handle?.status().borrow().stop_reason.filter(|reason| reason.loses_writes())?;
             Some(format!("{}: {reason}", self.name_of(attached.volume)))
         };
         self.all().into_iter().filter(|attached| !attached.stopped.is_cancelled()).find_map(loss_of)
@@ -564,7 +564,7 @@ impl GuestDrives {
 
     /// The guest is paused, and about to be kept for the next incarnation.
     pub(super) fn prepare_keep(&self) {
-        self.state().drives.iter().for_each(|attached| attached.drive.saving_guest());
+        self.state().drives.iter().for_each(|attached| attached.drive.prepare_for_guest_save());
     }
 
     /// Returns the device state of a paused guest that may resume elsewhere, prefixed with its volumes' handover
@@ -661,7 +661,7 @@ impl GuestDrives {
             }
             let status = handle?.status();
             let status = status.borrow();
-            let why = status.stopped.map(|reason| reason.to_string()).or_else(|| status.current_error())?;
+            let why = status.stop_reason.map(|reason| reason.to_string()).or_else(|| status.current_error())?;
             Some((volume, why))
         };
         self.all().into_iter().filter_map(stall_of).collect()
@@ -768,7 +768,7 @@ fn advance_handovers(
     current: impl Fn(Option<VolumeId>, Generation) -> Generation,
 ) -> Vec<VolumeHandover> {
     for handover in &mut handovers {
-        handover.under = handover.under.map(|old| current(handover.volume, old));
+        handover.written_generation = handover.written_generation.map(|old| current(handover.volume, old));
         if let Some(seal) = &mut handover.seal {
             seal.generation = current(handover.volume, seal.generation);
         }

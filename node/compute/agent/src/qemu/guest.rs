@@ -144,7 +144,7 @@ impl QemuGuest {
         ports: Vec<NicPort>,
         drives: GuestDrives,
     ) -> Arc<Self> {
-        let is_standby = request.from != GuestInitialState::Boot;
+        let is_standby = request.initial_state != GuestInitialState::Boot;
         let video = match machine.video() {
             Some(video) if !is_standby => Some(VideoMemoryCopy::new(video.clone(), memory.clone())),
             // A standby's video memory is empty, and must not be copied before a guest is loaded.
@@ -443,9 +443,10 @@ impl Guest for QemuGuest {
         // Set this first: dropping this future does not stop the work, and the memory must not be freed under the next
         // incarnation.
         self.memory_handed_off.store(true, Ordering::Release);
-        let log = self.log();
-        let held = self.console_since(log.end()).bytes;
-        let info = KeptGuestInfo { generation, log, held, since: self.run.with_clock(|clock| clock.since()) };
+        let console = self.log();
+        let held_console = self.console_since(console.end()).bytes;
+        let info =
+            KeptGuestInfo { generation, console, held_console, paused_at: self.run.with_clock(|clock| clock.since()) };
         let result = kept.keep(self.vm, info, memory, state).await;
         if result.is_err() {
             self.memory_handed_off.store(false, Ordering::Release);
@@ -608,11 +609,11 @@ impl Guest for QemuGuest {
     }
 
     async fn usage(&self) -> Option<GuestResourceUsage> {
-        let process = self.machine.child().pid();
+        let pid = self.machine.child().pid();
         let frames = self.nics.counters().await;
-        let cpu_time = ClockId::pid_cpu_clock_id(Pid::from_raw(process)).and_then(ClockId::now).ok()?.into();
+        let cpu_time = ClockId::pid_cpu_clock_id(Pid::from_raw(pid)).and_then(ClockId::now).ok()?.into();
         Some(GuestResourceUsage {
-            process,
+            pid,
             cpu_time,
             memory_bytes: self.memory.allocated_bytes().ok()?,
             disks: self.drives.traffic(),

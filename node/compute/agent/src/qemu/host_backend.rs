@@ -132,7 +132,7 @@ impl HostHypervisorBackend for QemuGuestLauncher {
             }
         };
         info.accelerator = if kvm_usable() { "kvm".into() } else { "tcg".into() };
-        info.tracking_refused = match self.try_tracking().await {
+        info.dirty_tracking_error = match self.try_tracking().await {
             Ok(()) => String::new(),
             Err(ReplicatedGuestError(why)) => why,
         };
@@ -160,7 +160,7 @@ impl HostHypervisorBackend for QemuGuestLauncher {
     }
 
     async fn enable_kept_guests(&self, config: KeptGuestStoreConfig) -> io::Result<()> {
-        let KeptGuestStoreConfig { dir, boot, wait, resume_generation, volume_generation } = config;
+        let KeptGuestStoreConfig { dir, boot_id, wait, resume_generation, volume_generation } = config;
         let Ok(groups) = &self.factory.cgroups else {
             // This incarnation cannot continue with any of them, and must not leave them to a later one: the log might
             // still be at the same generation then.
@@ -170,7 +170,7 @@ impl HostHypervisorBackend for QemuGuestLauncher {
         // The simplest program that keeps a file open.
         let arguments = vec![wait.as_secs_f64().ceil().to_string().into()];
         let holder = MemoryHolderCommand { program: "sleep".into(), arguments };
-        let kept = GuestsKeptAcrossRestart::open(dir, boot, groups.clone(), holder)?;
+        let kept = GuestsKeptAcrossRestart::open(dir, boot_id, groups.clone(), holder)?;
         let adopter = kept.clone();
         blocking(move || adopter.adopt_all(resume_generation, volume_generation)).await.map_err(io::Error::other)?;
         // Set once, when the daemon starts.

@@ -147,9 +147,10 @@ impl GuestsKeptAcrossRestart {
     }
 
     fn write(&self, vm: VmId, info: KeptGuestInfo, state: &Bytes) -> GuestResult<()> {
-        let KeptGuestInfo { generation, log, held, since } = info;
+        let KeptGuestInfo { generation, console, held_console: held, paused_at: since } = info;
         let boot = self.inner.boot.clone();
-        let header = KeptGuestHeader { boot, generation, console_start: log.start, console: log.bytes, held, since };
+        let header =
+            KeptGuestHeader { boot, generation, console_start: console.start, console: console.bytes, held, since };
         let bytes = pack(&header, state)?;
 
         // The file gets its name only once it is complete, so that no daemon resumes from a partial one.
@@ -177,7 +178,7 @@ impl GuestsKeptAcrossRestart {
             let (info, state) = kept.read(vm)?;
             let file = kept.inner.cgroups.open_held(&vm.to_string()).map_err(error_context("its memory"))?;
             let memory = GuestMemory::from_fd(&name, bytes, file.into()).map_err(error_context("its memory"))?;
-            Ok((memory, state, info.since))
+            Ok((memory, state, info.paused_at))
         })
         .await
     }
@@ -193,7 +194,7 @@ impl GuestsKeptAcrossRestart {
         }
 
         let log = ConsoleLog { start: console_start, bytes: console };
-        Ok((KeptGuestInfo { generation, log, held, since }, packed.slice_ref(state)))
+        Ok((KeptGuestInfo { generation, console: log, held_console: held, paused_at: since }, packed.slice_ref(state)))
     }
 
     /// Frees the memory of a guest with which nobody will continue. Blocks. After an error somebody still could.

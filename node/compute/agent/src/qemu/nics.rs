@@ -143,7 +143,7 @@ impl GuestNics {
         let ports = self.ports.read().await;
         self.settings.lock().advanced = Some((generation, time));
         for (_, port) in &*ports {
-            match port.advance(generation).await {
+            match port.advance_generation(generation).await {
                 Ok(()) | Err(PortGateOpenError::Ended(_)) => {}
                 Err(error) => return Err(error_context("a NIC's gate")(error)),
             }
@@ -175,7 +175,7 @@ impl GuestNics {
     pub(super) async fn close_permanently(&self) {
         let ports = self.ports.read().await;
         for (_, port) in &*ports {
-            port.fence(Generation(u64::MAX)).await;
+            port.record_committed_generation(Generation(u64::MAX)).await;
         }
     }
 
@@ -188,7 +188,7 @@ impl GuestNics {
         self.settings.lock().held = Some((number, 1));
         for (_, port) in &*ports {
             // A stopped port sends nothing; the guest continues without that NIC.
-            let _ = port.hold(number, 1).await;
+            let _ = port.hold_output(number, 1).await;
         }
     }
 
@@ -197,7 +197,7 @@ impl GuestNics {
         let ports = self.ports.read().await;
         self.settings.lock().count_epoch();
         for (_, port) in &*ports {
-            let _ = port.seal().await;
+            let _ = port.end_epoch().await;
         }
     }
 
@@ -206,7 +206,7 @@ impl GuestNics {
         let mut waited = None;
         let ports = self.ports.read().await;
         for (_, port) in &*ports {
-            waited = waited.max(port.release(epoch).await);
+            waited = waited.max(port.release_output(epoch).await);
         }
         waited
     }
@@ -288,7 +288,7 @@ impl GuestNics {
         }
         if let Some((number, epoch)) = held {
             // A port that has ended sends nothing.
-            let _ = port.hold(number, epoch).await;
+            let _ = port.hold_output(number, epoch).await;
         }
 
         let nic = (mac, port);
@@ -302,7 +302,7 @@ impl GuestNics {
         // Its pair may have changed since.
         let generation = self.settings.lock().advanced.map_or(generation, |(advanced, _)| advanced.max(generation));
         for (_, port) in ports.iter().filter(|(port_mac, _)| *port_mac == mac) {
-            port.advance(generation).await.map_err(error_context("a NIC's gate"))?;
+            port.advance_generation(generation).await.map_err(error_context("a NIC's gate"))?;
         }
         Ok(())
     }

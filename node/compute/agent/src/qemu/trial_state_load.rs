@@ -29,8 +29,11 @@ pub(super) struct DeviceStateTrialLoader {
 impl DeviceStateTrialLoader {
     pub(super) fn new(factory: Arc<QemuMachineFactory>, request: &GuestLaunchRequest) -> Self {
         // Nobody needs its events.
-        let request =
-            GuestLaunchRequest { from: GuestInitialState::Standby, events: mpsc::channel(1).0, ..request.clone() };
+        let request = GuestLaunchRequest {
+            initial_state: GuestInitialState::Standby,
+            events: mpsc::channel(1).0,
+            ..request.clone()
+        };
         Self { factory, request, loaded: SyncMutex::default() }
     }
 

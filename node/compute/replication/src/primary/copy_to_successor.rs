@@ -29,19 +29,19 @@ pub struct PairSuccessorSession {
 }
 
 impl PairSuccessorSession {
-    /// Starts copying, at `bandwidth` bytes per second at most. Reports `Preparing`, then `Prepared` or
+    /// Starts copying, at `bandwidth` bytes per second at most. Reports `Preparing`, then `SuccessorCopied` or
     /// `SuccessorLost`.
     #[must_use]
     pub fn start(params: ReplicationSourceParams, limits: LockstepPolicy, bandwidth: Option<u64>) -> Self {
         let mut session = PrimarySession::new(params, bandwidth);
         session.pair_change.to_successor = true;
-        session.limits.send_replace(limits);
+        session.policy.send_replace(limits);
         let successor = Self { session: Arc::new(session), copied: Arc::default() };
         successor.session.services.spawn(successor.clone().copy());
         successor
     }
 
-    /// Copies the running guest to the successor, and reports progress meanwhile. Ends with `Prepared` or
+    /// Copies the running guest to the successor, and reports progress meanwhile. Ends with `SuccessorCopied` or
     /// `SuccessorLost`.
     async fn copy(self) {
         let session = &self.session;
@@ -49,20 +49,20 @@ impl PairSuccessorSession {
             loop {
                 sleep(PROGRESS_INTERVAL).await;
                 // A dropped report is replaced by the next.
-                let _ = session.events.try_send(VmEvent::Preparing(session.progress()));
+                let _ = session.events.try_send(VmEvent::SuccessorProgress(session.progress()));
             }
         };
         // The current secondary protects the VM meanwhile, so there is time to verify all retained memory up front.
         let copied = tokio::select! {
             biased;
-            copied = session.unless_lost(session.copy(RetainedPageCheckTiming::Upfront)) => copied,
+            copied = session.unless_lost(session.run_initial_copy(RetainedPageCheckTiming::Upfront)) => copied,
             never = reporting => never,
         };
         match copied {
             Ok(copied) => {
                 // Stored before the event, which leads to the pause in which `send_rest` needs the dirty page reader.
                 *self.copied.lock() = Some(copied);
-                let _ = session.events.send(VmEvent::Prepared { op: session.header.op }).await;
+                let _ = session.events.send(VmEvent::SuccessorCopied { op: session.header.op }).await;
             }
             Err(error) => session.report_loss(VmEvent::SessionLost(error.to_string())),
         }
@@ -84,7 +84,9 @@ impl PairSuccessorSession {
         let memory = session.guest.memory();
         // The guest is waiting, so no bandwidth limit applies. The 0 is a round number that only labels the page
         // frames.
-        session.unless_lost(session.send_counted(0, pending, memory, &session.urgent, session.next_round())).await?;
+        session
+            .unless_lost(session.send_counted(0, pending, memory, &session.urgent_limiter, session.next_round()))
+            .await?;
 
         let (rounds, sent) = session.rounds.lock().totals();
         let PrecopyRoundReport { pages, zero_pages, wire_bytes, .. } = sent;
@@ -98,7 +100,7 @@ impl PairSuccessorSession {
         let last_message = match reason {
             Some(reason) => MessageToTarget::Abandon { reason: reason.into() },
             // The log has the new pair. This tells the successor that the end of the session is no failure.
-            None => MessageToTarget::Regrouped,
+            None => MessageToTarget::PairChanged,
         };
         self.session.close(last_message);
     }

@@ -57,7 +57,7 @@ const SLOW_LINK_MS: [u64; 2] = [PAIR_FENCE_MS / 2, ROUND_TRIP_MS_MAX];
 /// The result of an epoch.
 pub(super) struct EpochOutcome {
     /// `false`: it was merged into the next one.
-    pub(super) sent: bool,
+    pub(super) was_sent: bool,
     pub(super) sample: EpochSample,
     pub(super) pages: u64,
     /// CPU time of its vCPUs up to the pause.
@@ -65,7 +65,7 @@ pub(super) struct EpochOutcome {
     /// The time at which the guest was resumed.
     pub(super) resumed_at: Instant,
     /// Time from sending the epoch to its arrival at the secondary.
-    pub(super) arrived: Duration,
+    pub(super) transfer_time: Duration,
 }
 
 /// The secondary's lag: the pages that it lacks, and the state that it has, kept to send only differences.
@@ -95,12 +95,12 @@ struct EpochSnapshot {
 
 /// The pages that were written in an epoch.
 struct EpochPages {
-    set: PageSet,
+    dirty: PageSet,
     transfer: EpochPageTransfer,
     /// A part of the memory to compare.
-    slice: Option<PageChecksums>,
+    checksums: Option<PageChecksums>,
     /// The time from which the guest waits for nothing but them.
-    begun: Instant,
+    waiting_since: Instant,
 }
 
 enum EpochPageTransfer {
@@ -117,29 +117,29 @@ struct CompressedDeviceState {
     bytes: Vec<u8>,
     state_bytes: u64,
     /// It is the difference to the last one.
-    difference: bool,
+    is_delta: bool,
 }
 
 impl CompressedDeviceState {
     /// Compresses `state`. If it is as long as the previous epoch's state `last`, their XOR is compressed instead:
     /// little changes between epochs, so that is mostly zeros.
     fn new(state: &[u8], last: &[u8]) -> Self {
-        let difference = state.len() == last.len();
-        let bytes = if difference {
+        let is_delta = state.len() == last.len();
+        let bytes = if is_delta {
             let mut changed = state.to_vec();
             pollux_memory::xor_into(&mut changed, last);
             lz4_flex::block::compress(&changed)
         } else {
             lz4_flex::block::compress(state)
         };
-        Self { bytes, state_bytes: state.len() as u64, difference }
+        Self { bytes, state_bytes: state.len() as u64, is_delta }
     }
 }
 
 impl PrimarySession {
     /// Pauses the guest briefly, sends its changes, and waits until the secondary has them. `ran` is the guest's run
     /// time since its last pause; with `link`, it decides how long the guest is throttled.
-    pub(super) async fn epoch(
+    pub(super) async fn run_epoch(
         self: &Arc<Self>,
         epoch: u64,
         ran: Duration,
@@ -152,7 +152,7 @@ impl PrimarySession {
         tracing::trace!(epoch, "guest paused");
         failpoints::at(Failpoint::EpochHalted).await;
         let snapshot = self.snapshot(epoch, backlog).await;
-        let pages = snapshot.as_ref().map_or(0, |snapshot| snapshot.pages.set.len());
+        let pages = snapshot.as_ref().map_or(0, |snapshot| snapshot.pages.dirty.len());
         tracing::trace!(epoch, pages, "changes buffered");
 
         // Every path from here on awaits this, so that no failure leaves the guest paused. Yields the pause's length.
@@ -173,7 +173,7 @@ impl PrimarySession {
         // only when that output has left (safety rule 11).
         let hold_back = if self.guest.output_is_full() { Duration::MAX } else { link.pause_time(ran, pages) };
         // From `begun` on, the guest waits only for the link, so the rest of the pause counts as throttling.
-        let begun = snapshot.pages.begun;
+        let begun = snapshot.pages.waiting_since;
         let are_few = matches!(snapshot.pages.transfer, EpochPageTransfer::Sending(_));
         // A lost secondary will never receive it, and the guest must not stay paused for that.
         let mut sending = pin!(self.unless_lost(self.send_epoch(epoch, snapshot, backlog)));
@@ -196,8 +196,8 @@ impl PrimarySession {
 
         let sample = EpochSample { paused, throttled, output_delay: None, wire_bytes: wire_bytes.unwrap_or_default() };
         let resumed_at = began + paused;
-        let arrived = begun.elapsed();
-        Ok(EpochOutcome { sent: wire_bytes.is_some(), sample, pages, vcpu_times, resumed_at, arrived })
+        let transfer_time = begun.elapsed();
+        Ok(EpochOutcome { was_sent: wire_bytes.is_some(), sample, pages, vcpu_times, resumed_at, transfer_time })
     }
 
     /// Ends an epoch of a paused guest without resuming it. Returns the device state if the secondary has it and all
@@ -225,7 +225,7 @@ impl PrimarySession {
         backlog: &mut SecondaryBacklog,
     ) -> Result<Option<u64>> {
         let EpochSnapshot { pages, console, state } = snapshot;
-        let EpochPages { mut set, transfer, slice, .. } = pages;
+        let EpochPages { mut dirty, transfer, checksums, .. } = pages;
         // False while a guest driver is setting up a device, which would be dead after a failover to this state. Such
         // an epoch is merged into the next (safety rule 24).
         let resumable = self.guest.can_resume_from(&state);
@@ -235,22 +235,22 @@ impl PrimarySession {
             // Awaited even if the epoch is merged: later copies of these pages must not overtake them.
             EpochPageTransfer::Sending(task) => self.with_ack_timeout(task).await???,
             EpochPageTransfer::Buffered(mut buffer) if resumable => {
-                buffer.delta_encode(&mut set, &mut backlog.cache);
-                self.with_ack_timeout(Box::pin(self.send_pages(epoch, set.clone(), Arc::new(buffer)))).await??
+                buffer.delta_encode(&mut dirty, &mut backlog.cache);
+                self.with_ack_timeout(Box::pin(self.send_pages(epoch, dirty.clone(), Arc::new(buffer)))).await??
             }
             // The pages either wait for the next epoch, or were sent during the pause.
             EpochPageTransfer::Buffered(_) | EpochPageTransfer::Transferred => 0,
         };
         if !resumable {
-            self.merge_into_next(epoch, &set, slice.is_some(), backlog);
+            self.merge_into_next(epoch, &dirty, checksums.is_some(), backlog);
             failpoints::at(Failpoint::EpochMerged).await;
             return Ok(None);
         }
 
         // The secondary accepts only consecutive numbers, and never hears of merged epochs.
-        let number = epoch - self.merged.load(Ordering::Relaxed);
+        let number = epoch - self.merged_epochs.load(Ordering::Relaxed);
         tracing::trace!(target: OUTPUT_COMMIT_EVENTS, event = "epoch_numbered", epoch, number);
-        if set.len() > EAGER_PAGES_MAX || backlog.late_acks > 0 {
+        if dirty.len() > EAGER_PAGES_MAX || backlog.late_acks > 0 {
             // The fence accepts an acknowledgement only for a short time after `note_epoch` below. That is too short
             // for many pages, or for a few on a link that was just late, so they must arrive first.
             self.with_ack_timeout(Box::pin(self.wait_for_delivery())).await??;
@@ -259,15 +259,15 @@ impl PrimarySession {
         // `note_epoch` starts the fence's deadline, and precedes the message that the secondary acknowledges.
         // `protects` is read before that: an epoch noted before protection began has a longer deadline, so its output
         // must wait for the next epoch (safety rule 11).
-        let protects = *self.protects.borrow();
+        let protects = *self.is_protecting.borrow();
         let noted_at = Instant::now();
         self.guest.note_epoch(epoch);
-        wire_bytes += self.with_ack_timeout(Box::pin(self.send_state(number, &console, packed, slice))).await??;
+        wire_bytes += self.with_ack_timeout(Box::pin(self.send_state(number, &console, packed, checksums))).await??;
         backlog.state = state;
         tracing::trace!(epoch, wire_bytes, "epoch sent");
         failpoints::at(Failpoint::EpochSent).await;
 
-        self.wait_for_ack(self.acknowledged.subscribe(), number).await?;
+        self.wait_for_ack(self.acknowledged_epoch.subscribe(), number).await?;
         tracing::trace!(epoch, "acknowledged");
         // The secondary has these pages, so they leave the trace.
         backlog.reader.confirm();
@@ -288,7 +288,7 @@ impl PrimarySession {
     /// Carries an epoch over to the next one, because the guest could not resume from its state (safety rule 24).
     fn merge_into_next(&self, epoch: u64, pages: &PageSet, has_slice: bool, backlog: &mut SecondaryBacklog) {
         tracing::trace!(epoch, "a driver was setting up a device");
-        self.merged.fetch_add(1, Ordering::Relaxed);
+        self.merged_epochs.fetch_add(1, Ordering::Relaxed);
         backlog.dirty.union_with(pages);
         if has_slice {
             // The checksums that this epoch took for memory verification are never sent. A result of zero pages makes
@@ -326,7 +326,7 @@ impl PrimarySession {
         if !matches!(pages.transfer, EpochPageTransfer::Transferred) {
             // The time from `begun` on counts as waiting for the link, so it must exclude QEMU's save. Pages that were
             // already sent keep the start of their transfer.
-            pages.begun = Instant::now();
+            pages.waiting_since = Instant::now();
         }
         let console = self.guest.console_since(self.console_sent.load(Ordering::Relaxed));
         Ok(EpochSnapshot { state, pages, console })
@@ -340,7 +340,7 @@ impl PrimarySession {
         tracing::trace!(epoch, "memory scanned");
 
         // The secondary's copy of these pages is wrong, so a delta against the cache would not repair it.
-        let mismatched = std::mem::take(&mut *self.mismatched.lock());
+        let mismatched = std::mem::take(&mut *self.mismatched_pages.lock());
         for page in mismatched {
             cache.invalidate(page);
             dirty.insert(page);
@@ -356,7 +356,7 @@ impl PrimarySession {
         }
         // While a memory verification runs, each epoch carries checksums of one slice of memory. They are taken during
         // the pause, so that they describe exactly this epoch.
-        let slice = self.verifier.next_slice(&*memory);
+        let checksums = self.verifier.next_slice(&*memory);
 
         // The secondary buffers an epoch until it is complete, and has no room for a larger one.
         if set.len() * PAGE_BYTES as u64 > STAGED_BYTES_MAX as u64 {
@@ -368,18 +368,23 @@ impl PrimarySession {
             for page in set.iter() {
                 cache.invalidate(page);
             }
-            let begun = Instant::now();
+            let waiting_since = Instant::now();
             // The 0 only labels the page frames; the receiver ignores it.
             let sending = async { self.with_ack_timeout(Box::pin(self.send_pages(0, set.clone(), memory))).await? };
             self.unless_lost(sending).await?;
-            return Ok(EpochPages { set, transfer: EpochPageTransfer::Transferred, slice, begun });
+            return Ok(EpochPages { dirty: set, transfer: EpochPageTransfer::Transferred, checksums, waiting_since });
         }
 
         let mut buffer = DirtyPageCopyBuffer::copy(&set, &*memory);
-        let begun = Instant::now();
+        let waiting_since = Instant::now();
         if set.len() > EAGER_PAGES_MAX {
             // Encoding this many would lengthen the pause, so `send_epoch` does it later.
-            return Ok(EpochPages { set, transfer: EpochPageTransfer::Buffered(buffer), slice, begun });
+            return Ok(EpochPages {
+                dirty: set,
+                transfer: EpochPageTransfer::Buffered(buffer),
+                checksums,
+                waiting_since,
+            });
         }
 
         // A task of its own sends them while QEMU is still saving.
@@ -388,7 +393,7 @@ impl PrimarySession {
         buffer.delta_encode(&mut changed, cache);
         let sending = async move { session.send_pages(epoch, changed, Arc::new(buffer)).await };
         let transfer = EpochPageTransfer::Sending(self.services.tasks.spawn(sending.in_current_span()));
-        Ok(EpochPages { set, transfer, slice, begun })
+        Ok(EpochPages { dirty: set, transfer, checksums, waiting_since })
     }
 
     /// Sends the rest of an epoch after its pages: console output and the device state.
@@ -397,10 +402,10 @@ impl PrimarySession {
         epoch: u64,
         console: &ConsoleLog,
         state: CompressedDeviceState,
-        slice: Option<PageChecksums>,
+        checksums: Option<PageChecksums>,
     ) -> Result<u64> {
-        let CompressedDeviceState { bytes: packed, state_bytes, difference } = state;
-        let connection = self.connected()?;
+        let CompressedDeviceState { bytes: packed, state_bytes, is_delta: is_state_delta } = state;
+        let connection = self.streams()?;
         // Pages travel on other streams. The number of page frames tells the secondary when it has the whole epoch.
         let frames = connection.frames().await;
         let packed_bytes = packed.len() as u64;
@@ -412,11 +417,12 @@ impl PrimarySession {
             // Pauses make the guest's clock fall behind. The secondary needs the right time to correct it after a
             // failover.
             let clock = self.guest.clock_target();
-            let message = MessageToTarget::Epoch { epoch, frames, state_bytes, packed_bytes, difference, slice, clock };
+            let message =
+                MessageToTarget::Epoch { epoch, frames, state_bytes, packed_bytes, is_state_delta, checksums, clock };
             send_message(&mut control, &message).await?;
             control.write_all(&packed).await.map_err(ReplicationError::Stream)
         };
-        with_stall_timeout(&self.urgent, sending).await?;
+        with_stall_timeout(&self.urgent_limiter, sending).await?;
         Ok(packed_bytes)
     }
 

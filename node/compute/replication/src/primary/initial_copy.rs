@@ -74,12 +74,15 @@ struct TrialLoadCheckpoint {
 impl PrimarySession {
     /// Copies the guest's memory. Returns the pages written since. The secondary has shown by a trial that it can run
     /// the guest.
-    pub(super) async fn copy(self: &Arc<Self>, verify: RetainedPageCheckTiming) -> Result<LockstepInitialCopy> {
+    pub(super) async fn run_initial_copy(
+        self: &Arc<Self>,
+        verify: RetainedPageCheckTiming,
+    ) -> Result<LockstepInitialCopy> {
         // Tracking starts before any page is read, so that no later write is missed.
         let reader = self.guest.track().await.map_err(ReplicationError::Tracking)?;
         self.connect().await?;
         // A standby takes time to start; the core gives up on one that never does.
-        let _ = self.ready.subscribe().wait_for(|ready| *ready).await;
+        let _ = self.standby_ready.subscribe().wait_for(|ready| *ready).await;
         self.check_latency().await?;
 
         // Every page in use, or fewer if the secondary has retained memory.
@@ -100,7 +103,7 @@ impl PrimarySession {
         // One fast round trip is enough: a slow one may be due to a busy host rather than the link.
         let mut shortest = Duration::MAX;
         for _ in 0..ROUND_TRIPS {
-            let mut delivered = self.delivered.subscribe();
+            let mut delivered = self.delivered_frames.subscribe();
             let sent_at = Instant::now();
             // Serves as a ping: with no pages to wait for, the secondary replies at once.
             self.send_control(&MessageToTarget::RoundEnd { frames: 0 }).await?;
@@ -121,7 +124,8 @@ impl PrimarySession {
             let set = mem::replace(&mut copied.pending, PageSet::empty(self.header.pages));
             let began = Instant::now();
             let pages = set.len();
-            self.send_counted(round.into(), set, self.guest.memory(), &self.background, self.next_round()).await?;
+            self.send_counted(round.into(), set, self.guest.memory(), &self.background_limiter, self.next_round())
+                .await?;
             self.wait_for_delivery().await?;
             copied.link.record_transfer(pages, began.elapsed());
 
@@ -150,7 +154,7 @@ impl PrimarySession {
 
     /// Pauses the guest for `percent` of the time until the result is dropped. Fails if that exceeds the user's limit.
     fn throttle(&self, percent: u8) -> Result<InitialCopyGuestThrottle> {
-        let limit = self.limits.borrow().max_held_back_percent;
+        let limit = self.policy.borrow().max_throttle_percent;
         if let Some(limit) = limit
             && percent > limit
         {
@@ -178,7 +182,7 @@ impl PrimarySession {
 
         // Sent from the buffer, so that the secondary's memory matches the device state. The 0 only labels the page
         // frames.
-        self.send_counted(0, set, Arc::new(buffer), &self.background, self.next_round()).await?;
+        self.send_counted(0, set, Arc::new(buffer), &self.background_limiter, self.next_round()).await?;
         failpoints::at(Failpoint::Trial).await;
         // Only in tests: a state that cannot be loaded must prevent the pair.
         if failpoints::once(Failpoint::SpoilTrial) {
@@ -236,16 +240,16 @@ impl PrimarySession {
     /// Sends the device state for the secondary's trial load. The message names the number of page frames sent so far,
     /// because those travel on other streams and must all arrive before the load.
     async fn send_trial(&self, state: &Bytes) -> Result<()> {
-        let connection = self.connected()?;
+        let connection = self.streams()?;
         let packed = lz4_flex::block::compress(state);
         let frames = connection.frames().await;
         let state_bytes = state.len() as u64;
         let packed_bytes = packed.len() as u64;
         let sending = async {
             let mut control = connection.control.lock().await;
-            send_message(&mut control, &MessageToTarget::Trial { frames, state_bytes, packed_bytes }).await?;
+            send_message(&mut control, &MessageToTarget::TrialLoad { frames, state_bytes, packed_bytes }).await?;
             control.write_all(&packed).await.map_err(ReplicationError::Stream)
         };
-        with_stall_timeout(&self.background, sending).await
+        with_stall_timeout(&self.background_limiter, sending).await
     }
 }

@@ -64,7 +64,7 @@ pub struct PreviousPairFinalEpoch {
     /// The number by which the guest's volumes know its last epoch.
     pub epoch: u64,
     /// Set if the guest is paused here until the new session resumes it. The reader has every write since that epoch.
-    pub paused: Option<DirtyPageReader>,
+    pub paused_guest_reader: Option<DirtyPageReader>,
 }
 
 /// A session's part in a succession.
@@ -77,7 +77,7 @@ pub(super) struct PairChangeState {
     attempts: AtomicU32,
     paused_guest: Mutex<Option<PausedGuest>>,
     /// Number of final states that the peer has acknowledged.
-    final_ack: watch::Sender<u64>,
+    final_states_acked: watch::Sender<u64>,
 }
 
 /// A paused guest. Whoever takes this must resume it.
@@ -89,8 +89,8 @@ struct PausedGuest {
 }
 
 impl PairChangeState {
-    pub(super) fn final_ack(&self) {
-        self.final_ack.send_modify(|count| *count += 1);
+    pub(super) fn record_final_ack(&self) {
+        self.final_states_acked.send_modify(|count| *count += 1);
     }
 
     /// Turns a loss into `SuccessorLost` if this session copies to a successor. That cancels only the pair change `op`;
@@ -128,9 +128,9 @@ impl LockstepPrimary {
     pub fn into_base_epoch(self) -> Option<PreviousPairFinalEpoch> {
         // Taken before the session closes, or `final_epoch` would resume the guest.
         let paused = self.session.pair_change.take_paused();
-        self.session.close(MessageToTarget::Regrouped);
+        self.session.close(MessageToTarget::PairChanged);
         let PausedGuest { epoch, reader, .. } = paused?;
-        Some(PreviousPairFinalEpoch { epoch, paused: Some(reader) })
+        Some(PreviousPairFinalEpoch { epoch, paused_guest_reader: Some(reader) })
     }
 
     /// A new pair has another primary. Returns the state that this node needs as its secondary. Close the gate first.
@@ -140,7 +140,7 @@ impl LockstepPrimary {
         // again.
         let own_state =
             self.session.pair_change.paused_guest.lock().as_ref().and_then(|paused| paused.own_state.clone());
-        self.session.close(MessageToTarget::Regrouped);
+        self.session.close(MessageToTarget::PairChanged);
         own_state
     }
 }
@@ -285,11 +285,11 @@ impl PrimarySession {
 
     /// Sends the last state, and waits until the other node has it.
     async fn send_final_state(&self, epoch: u64, state: &Bytes, report: Option<MigrationReport>) -> Result<()> {
-        let connection = self.connected()?;
+        let connection = self.streams()?;
         let packed = lz4_flex::block::compress(state);
         // Pages travel on other streams. The number of page frames tells the other node when it has them all.
         let frames = connection.frames().await;
-        let final_ack = self.pair_change.final_ack.subscribe();
+        let final_ack = self.pair_change.final_states_acked.subscribe();
         let state_bytes = state.len() as u64;
         let packed_bytes = packed.len() as u64;
         // The reply names no state, so replies are counted: an earlier succession may have sent one, too.
@@ -302,23 +302,26 @@ impl PrimarySession {
                 let console = self.guest.console_since(self.console_sent.load(Ordering::Relaxed));
                 send_console(&mut control, &console).await?;
             }
-            let message = MessageToTarget::Last { epoch, frames, state_bytes, packed_bytes, report };
+            let message = MessageToTarget::FinalState { epoch, frames, state_bytes, packed_bytes, report };
             send_message(&mut control, &message).await?;
             control.write_all(&packed).await.map_err(ReplicationError::Stream)
         };
-        with_stall_timeout(&self.urgent, sending).await?;
+        with_stall_timeout(&self.urgent_limiter, sending).await?;
         self.wait_for_ack(final_ack, number).await
     }
 
     /// Starts with a secondary that has the paused guest's state. Returns when the guest runs and the secondary accepts
     /// epochs.
-    pub(super) async fn begin_after(self: &Arc<Self>, base: PreviousPairFinalEpoch) -> Result<LockstepInitialCopy> {
+    pub(super) async fn begin_after_pair_change(
+        self: &Arc<Self>,
+        base: PreviousPairFinalEpoch,
+    ) -> Result<LockstepInitialCopy> {
         // Connect immediately and concurrently: the secondary takes over from a primary that sends nothing.
         self.services.spawn(self.lost.clone().run_until_cancelled_owned(self.clone().connect_in_time()));
 
         let held = self.track_and_hold_output(&base).await;
         // A guest that the previous session paused is this one's to resume. On a new owner, the core does that.
-        if base.paused.is_some() {
+        if base.paused_guest_reader.is_some() {
             if let Err(reason) = &held {
                 // Without the hold, the secondary could not undo the guest's disk writes in a takeover. So the guest
                 // stays paused until the log has ended the pair, which cancels this session.
@@ -334,8 +337,8 @@ impl PrimarySession {
         // Until the VM's state machine confirms the protection, an epoch would release no output. The secondary must
         // also be ready to receive one.
         let may_begin_epochs = async {
-            let _ = self.protects.subscribe().wait_for(|protects| *protects).await;
-            let _ = self.ready.subscribe().wait_for(|ready| *ready).await;
+            let _ = self.is_protecting.subscribe().wait_for(|protects| *protects).await;
+            let _ = self.standby_ready.subscribe().wait_for(|ready| *ready).await;
             Ok(())
         };
         self.unless_lost(may_begin_epochs).await?;
@@ -349,7 +352,7 @@ impl PrimarySession {
         let connecting = async {
             self.connect().await?;
             self.keep_alive();
-            let _ = self.ready.subscribe().wait_for(|ready| *ready).await;
+            let _ = self.standby_ready.subscribe().wait_for(|ready| *ready).await;
             Ok(())
         };
         let error = match timeout(Duration::from_millis(READY_TIMEOUT_MS), connecting).await {
@@ -363,7 +366,7 @@ impl PrimarySession {
     /// Starts to track the guest's writes and to hold its output. The new pair protects the guest at once, so both must
     /// be in place before it runs (safety rule 25).
     async fn track_and_hold_output(&self, base: &PreviousPairFinalEpoch) -> Result<DirtyPageReader> {
-        let reader = match &base.paused {
+        let reader = match &base.paused_guest_reader {
             // This node was already the primary. Its reader has every write since the final epoch.
             Some(reader) => reader.clone(),
             None => self.guest.track().await.map_err(ReplicationError::Tracking)?,

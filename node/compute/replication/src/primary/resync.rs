@@ -23,8 +23,9 @@ use crate::{
 };
 
 /// Time spent spot-checking retained memory whose differences are known.
-const SAMPLE: Duration = Duration::from_millis(150);
-/// Slices that are compared however long it takes, 256 MiB: a busy host can spend all of [`SAMPLE`] waiting for a CPU.
+const SPOT_CHECK_TIME: Duration = Duration::from_millis(150);
+/// Slices that are compared however long it takes, 256 MiB: a busy host can spend all of [`SPOT_CHECK_TIME`] waiting
+/// for a CPU.
 const SAMPLE_SLICES_MIN: usize = 64;
 /// Slices in flight at a time, to keep both nodes busy.
 const IN_FLIGHT_MAX: u64 = 4;
@@ -38,9 +39,9 @@ pub(super) struct RetainedMemoryOffer {
     /// Pages that were written there.
     written: PageSet,
     /// Pages whose digests differ.
-    differ: PageSet,
+    mismatched: PageSet,
     /// Number of slices that it has compared.
-    replies: u64,
+    compared_slices: u64,
 }
 
 /// When retained pages outside any trace are verified.
@@ -60,7 +61,7 @@ pub(super) struct ResyncMissingPages {
 }
 
 /// The first page of every slice, ordered so that any prefix is spread across all memory.
-fn spread(pages: u64) -> impl Iterator<Item = u64> {
+fn spread_slices(pages: u64) -> impl Iterator<Item = u64> {
     let slices = pages.div_ceil(SLICE_PAGES).next_power_of_two();
     // Counting with reversed bits visits the start, the middle, the quarters and so on.
     let reversed = move |number: u64| number.reverse_bits().checked_shr(u64::BITS - slices.ilog2()).unwrap_or(0);
@@ -87,13 +88,13 @@ impl PrimarySession {
     pub(super) fn on_retained_offer(&self, pair: Option<OpId>, runs: Vec<std::ops::Range<u64>>) -> Result<()> {
         let no_pages = || PageSet::empty(self.header.pages);
         let mut are_in_range = false;
-        self.retained.send_modify(|offer| {
+        self.retained_offer.send_modify(|offer| {
             // A long list of ranges arrives in several messages, which add up to one offer.
             let offer = offer.get_or_insert_with(|| RetainedMemoryOffer {
                 pair,
                 written: no_pages(),
-                differ: no_pages(),
-                replies: 0,
+                mismatched: no_pages(),
+                compared_slices: 0,
             });
             are_in_range = offer.written.insert_runs(runs);
         });
@@ -103,16 +104,16 @@ impl PrimarySession {
     /// Records the secondary's reply to one batch of digests: these `pages` of its retained memory differ from the
     /// guest's.
     pub(super) fn on_digest_reply(&self, pages: Vec<u64>) {
-        self.retained.send_modify(|offer| {
+        self.retained_offer.send_modify(|offer| {
             let Some(offer) = offer else { return };
             for page in pages {
                 // The numbers come from another node, and must fit the page set.
                 if page < self.header.pages {
-                    offer.differ.insert(page);
+                    offer.mismatched.insert(page);
                 }
             }
             // `compare_digests` waits on this count, so a reply without differences counts, too.
-            offer.replies += 1;
+            offer.compared_slices += 1;
         });
     }
 
@@ -122,7 +123,7 @@ impl PrimarySession {
         reader: &DirtyPageReader,
         verify: RetainedPageCheckTiming,
     ) -> Result<ResyncMissingPages> {
-        let offer = self.retained.borrow().as_ref().map(|offer| (offer.pair, offer.written.clone()));
+        let offer = self.retained_offer.borrow().as_ref().map(|offer| (offer.pair, offer.written.clone()));
         let Some((offered_pair, mut pages)) = offer else {
             // Without retained memory the standby is all zeros, and lacks every page that the guest has ever written.
             return Ok(ResyncMissingPages { pages: self.guest.populated().await?, is_unverified: false });
@@ -132,7 +133,7 @@ impl PrimarySession {
         // supplies the ones changed here, and a spot check can replace the full comparison.
         let traces = self.guest.traces();
         let trace = traces.iter().find(|(pair, _)| Some(*pair) == offered_pair).map(|(_, trace)| trace);
-        let mut slices = spread(self.header.pages).peekable();
+        let mut slices = spread_slices(self.header.pages).peekable();
         let is_traced = match trace {
             Some(trace) => self.add_traced_pages(trace, reader, &mut slices, &mut pages).await?,
             None => false,
@@ -161,8 +162,8 @@ impl PrimarySession {
         let mut deadline = Instant::now();
         // Always true, except in the test that simulates an incomplete trace.
         if !failpoints::once(Failpoint::ForgetTrace) {
-            trace.unconfirmed(pages);
-            deadline += SAMPLE;
+            trace.add_unconfirmed_to(pages);
+            deadline += SPOT_CHECK_TIME;
         }
         let differ = self.compare_digests(sample(slices, deadline)).await?;
 
@@ -177,7 +178,7 @@ impl PrimarySession {
         // sample, and that one would then trust the trace.
         trace.invalidate();
         // Shows the user the number of wrong pages, without any progress of a verification.
-        self.guest.record_verify(MemoryVerifyProgress { pages: 0, total: 0, differed: untracked });
+        self.guest.record_verify(MemoryVerifyProgress { pages: 0, total: 0, mismatched_pages: untracked });
         tracing::error!(
             pages = untracked,
             "retained memory differs in pages with no tracked write; comparing all of it"
@@ -188,8 +189,8 @@ impl PrimarySession {
     /// Sends the secondary a hash of each page, to compare with its retained memory. `slices` yields the first page of
     /// each range of `SLICE_PAGES` pages. Returns all pages that have differed so far, also in earlier calls.
     async fn compare_digests(&self, slices: impl Iterator<Item = u64>) -> Result<PageSet> {
-        let mut offers = self.retained.subscribe();
-        let replies = |offer: &Option<RetainedMemoryOffer>| offer.as_ref().map_or(0, |offer| offer.replies);
+        let mut offers = self.retained_offer.subscribe();
+        let replies = |offer: &Option<RetainedMemoryOffer>| offer.as_ref().map_or(0, |offer| offer.compared_slices);
         // Replies are counted across calls, and every earlier request has been answered.
         let mut sent = replies(&offers.borrow());
         for first in slices {
@@ -205,7 +206,7 @@ impl PrimarySession {
         }
 
         let offer = offers.wait_for(|offer| replies(offer) >= sent).await?;
-        offer.as_ref().map(|offer| offer.differ.clone()).ok_or(ReplicationError::NoRetainedMemory)
+        offer.as_ref().map(|offer| offer.mismatched.clone()).ok_or(ReplicationError::NoRetainedMemory)
     }
 }
 
@@ -216,11 +217,11 @@ mod tests {
     #[test]
     fn slice_order_is_complete_and_spread_out() {
         for pages in [1, SLICE_PAGES, SLICE_PAGES + 1, 37 * SLICE_PAGES - 5, 64 * SLICE_PAGES] {
-            let mut all: Vec<u64> = spread(pages).collect();
+            let mut all: Vec<u64> = spread_slices(pages).collect();
             all.sort_unstable();
             assert!(all.into_iter().eq((0..pages).filter(|page| page % SLICE_PAGES == 0)), "{pages}");
         }
-        assert!(spread(64 * SLICE_PAGES).take(4).map(|first| first / SLICE_PAGES).eq([0, 32, 16, 48]));
+        assert!(spread_slices(64 * SLICE_PAGES).take(4).map(|first| first / SLICE_PAGES).eq([0, 32, 16, 48]));
     }
 
     #[test]

@@ -29,8 +29,8 @@ impl LockstepPrimary {
                 // first.
                 session.wait_for_trial().await;
                 // Subscribed before the request, so that a fast reply is not missed.
-                let mut rebuilt = session.rebuilt.subscribe();
-                session.send_control(&MessageToTarget::Refit(devices)).await?;
+                let mut rebuilt = session.standby_rebuilt.subscribe();
+                session.send_control(&MessageToTarget::RebuildStandby(devices)).await?;
                 // The sender lives as long as the session.
                 let _ = rebuilt.changed().await;
                 failpoints::at(Failpoint::Refitted).await;

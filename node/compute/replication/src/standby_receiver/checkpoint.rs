@@ -33,7 +33,7 @@ pub struct PreviousPairGuestCopy {
     /// Its device state, as that of an epoch.
     pub state: Bytes,
     /// When the guest was paused.
-    pub since: Instant,
+    pub paused_at: Instant,
 }
 
 /// An epoch that has arrived; its pages are in the staging area.
@@ -41,7 +41,7 @@ pub(super) struct ReceivedEpoch {
     pub(super) epoch: u64,
     pub(super) state: Bytes,
     /// The state is a difference to the previous epoch's.
-    pub(super) difference: bool,
+    pub(super) is_state_delta: bool,
     /// Console output since the previous epoch.
     pub(super) console: Vec<ConsoleLog>,
     /// The primary may hotplug devices in lockstep. One of the previous release does not, and would not understand the
@@ -55,9 +55,9 @@ pub(super) struct SecondaryHandoverState {
     pub(super) state: Bytes,
     pub(super) report: MigrationReport,
     /// The time at which it arrived, by the clock of the cores.
-    pub(super) at: Millis,
+    pub(super) received_at: Millis,
     /// When the guest was paused.
-    pub(super) since: Instant,
+    pub(super) paused_at: Instant,
 }
 
 /// A trial load running alongside the epochs.
@@ -70,11 +70,11 @@ pub(super) struct SecondaryCheckpoint {
     epoch: u64,
     state: Bytes,
     /// The time at which it arrived. `None`: there is none, or it is being applied.
-    at: Option<Instant>,
+    received_at: Option<Instant>,
     /// No state of this owner has been tried yet.
     needs_trial: bool,
     /// The pages of the epochs since the one that is being tried.
-    deferred: Option<Vec<StagedEpoch>>,
+    deferred_epochs: Option<Vec<StagedEpoch>>,
     /// The owner waits for the trial of a new standby.
     is_rebuilding: bool,
     /// The standby was told that its memory has every epoch that was acknowledged. `None`: it was told nothing.
@@ -88,16 +88,16 @@ pub(super) struct SecondaryCheckpoint {
 
 impl SecondaryCheckpoint {
     pub(super) fn reused(state: Bytes, since: Instant) -> Self {
-        Self { state, at: Some(since), needs_trial: true, ..Self::default() }
+        Self { state, received_at: Some(since), needs_trial: true, ..Self::default() }
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        self.at.is_some()
+        self.received_at.is_some()
     }
 
     /// Its device state, and when the guest was paused.
     pub(super) fn for_takeover(&self) -> Option<(Bytes, Instant)> {
-        Some((self.state.clone(), self.at?))
+        Some((self.state.clone(), self.received_at?))
     }
 
     pub(super) fn take_final_state(&mut self) -> Option<SecondaryHandoverState> {
@@ -123,7 +123,7 @@ impl SecondaryCheckpoint {
     /// that memory, they are set aside in `deferred` instead.
     fn take_pages(&mut self, staging: &EpochStagedMemory) -> Result<()> {
         let pages = staging.take();
-        let Some(deferred) = &mut self.deferred else { return self.apply(staging, [pages]) };
+        let Some(deferred) = &mut self.deferred_epochs else { return self.apply(staging, [pages]) };
 
         // Epochs keep coming during the trial, so a slow one must not use up this node's memory.
         let deferred_bytes: usize = deferred.iter().map(StagedEpoch::bytes).sum();
@@ -138,11 +138,11 @@ impl SecondaryCheckpoint {
     fn apply(&mut self, staging: &EpochStagedMemory, epochs: impl IntoIterator<Item = StagedEpoch>) -> Result<()> {
         // `at` is the checkpoint's arrival time, and no takeover is possible without it. A partly applied epoch leaves
         // the copy corrupt, so `at` is restored only after the last page.
-        let at = self.at.take();
+        let at = self.received_at.take();
         for epoch in epochs {
             staging.apply(epoch)?;
         }
-        self.at = at;
+        self.received_at = at;
         Ok(())
     }
 }
@@ -158,7 +158,7 @@ pub(super) async fn wait_for_trial(trial: &mut Option<TrialTask>) -> GuestResult
 
 impl ReplicationSinkSession {
     async fn lock_checkpoint(&self) -> Result<(MutexGuard<'_, SecondaryCheckpoint>, &EpochStagedMemory)> {
-        let copy = self.copy.as_ref().ok_or(ReplicationError::UnexpectedEpoch)?;
+        let copy = self.checkpoint.as_ref().ok_or(ReplicationError::UnexpectedEpoch)?;
         let staging = self.staging.get().ok_or(ReplicationError::UnexpectedEpoch)?;
         Ok((copy.lock().await, staging))
     }
@@ -167,7 +167,7 @@ impl ReplicationSinkSession {
     /// which has no checkpoint.
     pub(super) async fn close(&self) -> Option<MutexGuard<'_, SecondaryCheckpoint>> {
         // `accept_epoch` holds this lock until it has sent its acknowledgement, so none follows from here on.
-        let mut copy = self.copy.as_ref()?.lock().await;
+        let mut copy = self.checkpoint.as_ref()?.lock().await;
         if copy.closed {
             // The standby may have been loaded since the first call, so its memory and console must be left alone.
             return Some(copy);
@@ -176,7 +176,7 @@ impl ReplicationSinkSession {
 
         // Epochs that arrive during a trial load are set aside. They were acknowledged, so clients may have seen their
         // output, and a takeover must include them (safety rule 9).
-        if let Some(deferred) = copy.deferred.take()
+        if let Some(deferred) = copy.deferred_epochs.take()
             && let Some(staging) = self.staging.get()
             && let Err(why) = copy.apply(staging, deferred)
         {
@@ -192,7 +192,7 @@ impl ReplicationSinkSession {
     /// retained later, only such memory may name this pair and skip the full comparison (safety rule 26).
     fn mark_synced(&self, copy: &mut SecondaryCheckpoint) {
         // During a trial load, acknowledged epochs wait in `deferred` and are not in the memory.
-        let has_all = copy.is_complete() && copy.deferred.is_none();
+        let has_all = copy.is_complete() && copy.deferred_epochs.is_none();
         // Epochs count from 1, so at 0 the memory has none of this pair yet.
         if copy.epoch == 0 || copy.marked_synced == Some(has_all) {
             return;
@@ -212,7 +212,7 @@ impl ReplicationSinkSession {
         }
 
         // These epochs were set aside to keep the memory unchanged for the old trial, whose result no longer matters.
-        if let Some(deferred) = copy.deferred.take() {
+        if let Some(deferred) = copy.deferred_epochs.take() {
             copy.apply(staging, deferred)?;
         }
         // The new standby must show that it can load the guest, and the primary waits to hear that. It also has yet to
@@ -223,7 +223,7 @@ impl ReplicationSinkSession {
         self.guest.send_replace(None);
         drop(copy);
 
-        self.notify(VmEvent::RebuildRequested(devices)).await;
+        self.notify(VmEvent::StandbyRebuildRequested(devices)).await;
         Ok(())
     }
 
@@ -245,7 +245,7 @@ impl ReplicationSinkSession {
         slice: Option<PageChecksums>,
         trial: &mut Option<TrialTask>,
     ) -> Result<()> {
-        let ReceivedEpoch { epoch, state, difference, console, may_hotplug } = received;
+        let ReceivedEpoch { epoch, state, is_state_delta, console, may_hotplug } = received;
         let arrived = Instant::now();
         let (mut copy, staging) = self.lock_checkpoint().await?;
         if copy.closed {
@@ -253,12 +253,12 @@ impl ReplicationSinkSession {
             return Ok(());
         }
 
-        let state = copy.decode_next_state(epoch, state, difference)?;
+        let state = copy.decode_next_state(epoch, state, is_state_delta)?;
         // The last trial says nothing about a state with other devices. The primary is told before the acknowledgement,
         // so that it starts no pair change until the new trial has passed (safety rule 27).
         if !copy.needs_trial && self.has_other_devices(epoch, &state, may_hotplug)? {
             copy.needs_trial = true;
-            send_message(send, &MessageToSource::Trying).await?;
+            send_message(send, &MessageToSource::TrialStarted).await?;
         }
         tracing::trace!(epoch, "taken");
         failpoints::at(Failpoint::EpochTaken).await;
@@ -268,13 +268,13 @@ impl ReplicationSinkSession {
         self.flush_console(&mut copy);
         copy.epoch = epoch;
         copy.state = state;
-        copy.at = Some(arrived);
+        copy.received_at = Some(arrived);
         // The guest has run again, so a state that was handed over for a pair change is out of date.
         copy.final_state = None;
         self.acknowledge(send, epoch).await?;
 
         // The trial needs a standby, and memory that matches the state. Otherwise a later epoch gets it.
-        let is_applied = copy.deferred.is_none();
+        let is_applied = copy.deferred_epochs.is_none();
         if copy.needs_trial
             && is_applied
             && let Ok(standby) = self.standby()
@@ -282,7 +282,7 @@ impl ReplicationSinkSession {
             let state = copy.state.clone();
             *trial = Some(self.services.tasks.spawn(async move { standby.try_epoch(state).await }));
             // The trial reads the memory, so later epochs are set aside until it ends.
-            copy.deferred = Some(Vec::new());
+            copy.deferred_epochs = Some(Vec::new());
         }
         self.mark_synced(&mut copy);
         drop(copy);
@@ -291,10 +291,10 @@ impl ReplicationSinkSession {
         let reply = if is_applied {
             // Nothing changes before the next epoch is announced, which comes after this.
             let differ = memory_verification::check_slice(&slice, staging)?;
-            MessageToSource::Compared { pages: slice.sums.len() as u64, differ }
+            MessageToSource::SliceCompared { pages: slice.sums.len() as u64, differ }
         } else {
             // The memory lacks this epoch. A reply of zero pages gets the slice resent.
-            MessageToSource::Compared { pages: 0, differ: Vec::new() }
+            MessageToSource::SliceCompared { pages: 0, differ: Vec::new() }
         };
         send_message(send, &reply).await
     }
@@ -342,7 +342,7 @@ impl ReplicationSinkSession {
         let (mut copy, staging) = self.lock_checkpoint().await?;
         // `deferred` has the epochs that were set aside to keep the memory unchanged for the trial. If it is gone,
         // `close` has applied them under the running trial, and the result means nothing.
-        let Some(deferred) = copy.deferred.take() else { return Ok(()) };
+        let Some(deferred) = copy.deferred_epochs.take() else { return Ok(()) };
         // These epochs were acknowledged, so they belong in the memory even if the trial has failed.
         copy.apply(staging, deferred)?;
         if let Some(why) = self.trial_error(result) {
@@ -354,9 +354,9 @@ impl ReplicationSinkSession {
         // The primary asked for this standby because of a device change, and is waiting to go on with it.
         if copy.is_rebuilding {
             copy.is_rebuilding = false;
-            send_message(send, &MessageToSource::Refitted).await?;
+            send_message(send, &MessageToSource::StandbyRebuilt).await?;
         }
-        send_message(send, &MessageToSource::Tried { refused: None }).await
+        send_message(send, &MessageToSource::TrialEnded { refused: None }).await
     }
 
     /// Stores the state for this node's role in the next pair: primary if there is a `report`. All pages have arrived.
@@ -368,7 +368,7 @@ impl ReplicationSinkSession {
         report: Option<MigrationReport>,
     ) -> Result<()> {
         let now = Instant::now();
-        let at = (self.services.now)();
+        let received_at = (self.services.now)();
         let (mut copy, _) = self.lock_checkpoint().await?;
         if copy.closed {
             // This node may be taking over from its last epoch. Without a reply, the primary proposes no new pair.
@@ -380,15 +380,15 @@ impl ReplicationSinkSession {
         match report {
             // The last epoch stays as it is: the log may still keep the present pair.
             Some(report) => {
-                let since = paused_since(now, report.pause_ms);
-                copy.final_state = Some(SecondaryHandoverState { epoch, state, report, at, since });
+                let paused_at = paused_since(now, report.pause_ms);
+                copy.final_state = Some(SecondaryHandoverState { epoch, state, report, received_at, paused_at });
             }
             // As the next secondary, this node would take over from this state, so it becomes the checkpoint.
             None => {
                 copy.state = state;
-                copy.at = Some(now);
+                copy.received_at = Some(now);
             }
         }
-        send_message(send, &MessageToSource::HasLast).await
+        send_message(send, &MessageToSource::FinalStateReceived).await
     }
 }

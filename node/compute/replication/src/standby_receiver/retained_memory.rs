@@ -31,7 +31,7 @@ impl ReplicationSinkSession {
         if traces.is_none() {
             // This source knows nothing of retained memory. It sends only the pages that its guest has written, and
             // takes all others to be zero. Zeroing goes in small steps, so that other tasks can run.
-            let memory = self.staged(&standby.memory());
+            let memory = self.page_destination(&standby.memory());
             for first in (0..memory.pages().div_ceil(SLICE_PAGES)).map(|slice| slice * SLICE_PAGES) {
                 memory.zero(first..memory.pages().min(first + SLICE_PAGES))?;
                 tokio::task::yield_now().await;
@@ -56,6 +56,6 @@ impl ReplicationSinkSession {
     pub(super) async fn compare_digests(&self, send: &mut SendStream, first: u64, digests: Vec<u64>) -> Result<()> {
         let pages = mismatched_pages(&*self.standby()?.memory(), first, &digests, digest(self.expected.op))?;
         tokio::task::yield_now().await;
-        send_message(send, &MessageToSource::Differ { pages }).await
+        send_message(send, &MessageToSource::DigestsCompared { pages }).await
     }
 }

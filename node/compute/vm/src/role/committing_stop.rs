@@ -51,30 +51,30 @@ impl ReleasingRole {
         // The guest may still be executing, as in a forced stop, and must send nothing once the VM is released.
         core.close_gate(fx);
         let me = core.me;
-        let Some(record) = core.view.vm.as_ref() else { return core.discard(fx) };
+        let Some(record) = core.view.vm.as_ref() else { return core.discard_machine(fx) };
         let generation = record.generation;
 
         match &record.phase {
             // A switchover was committed meanwhile: the target owns the VM, unless it hands it back.
-            VmOwnershipPhase::Arriving { from, .. } if *from == me => {
+            VmOwnershipPhase::SwitchedOver { from, .. } if *from == me => {
                 return RoleTransition::Stay(VmRole::Releasing(self));
             }
             // The VM was handed back, but the local guest has stopped. The log accepts the release only under the new
             // generation.
-            VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Moving { from: owner, .. }
+            VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Migrating { from: owner, .. }
                 if *owner == me && generation > self.generation =>
             {
                 self.generation = generation;
             }
             VmOwnershipPhase::Stopped { .. }
             | VmOwnershipPhase::Running { .. }
-            | VmOwnershipPhase::Moving { .. }
-            | VmOwnershipPhase::Arriving { .. } => {}
+            | VmOwnershipPhase::Migrating { .. }
+            | VmOwnershipPhase::SwitchedOver { .. } => {}
         }
 
         // The release is committed, or another node owns the VM: only now may the machine go.
-        if core.owned(self.generation).is_none() {
-            return core.discard(fx);
+        if core.record_if_owned(self.generation).is_none() {
+            return core.discard_machine(fx);
         }
 
         // A forced stop does not wait for a disk.

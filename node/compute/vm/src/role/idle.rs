@@ -34,7 +34,7 @@ pub(crate) struct IdleRole {
     /// When it first saw that this node's takeover had failed.
     takeover_failed_at: Option<Millis>,
     /// The daemon of the owner's node for which it waits, as a secondary without a copy.
-    awaited: Option<Incarnation>,
+    awaited_incarnation: Option<Incarnation>,
     /// The migration that made this node the owner, without a copy.
     promoted_by: Option<OpId>,
 }
@@ -62,7 +62,7 @@ impl IdleRole {
         {
             return self.become_secondary(core, fx, &record, pair);
         }
-        if let Some(successor) = record.waiting_successor()
+        if let Some(successor) = record.pending_successor()
             && successor.to.node == me.node
         {
             return Self::become_successor(core, fx, &record, successor);
@@ -85,27 +85,27 @@ impl IdleRole {
         let me = core.me;
         match record.phase {
             VmOwnershipPhase::Stopped { .. } => self.claim_if_due(core, fx, record),
-            VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Moving { from: owner, .. } if owner == me => {
+            VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Migrating { from: owner, .. } if owner == me => {
                 return self.launch(core, fx, record);
             }
-            VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Moving { from: owner, .. }
+            VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Migrating { from: owner, .. }
                 if owner.node == me.node =>
             {
-                self.after_restart(core, fx, record);
+                self.after_daemon_restart(core, fx, record);
             }
-            VmOwnershipPhase::Moving { op, from, to } if to == me => {
+            VmOwnershipPhase::Migrating { op, from, to } if to == me => {
                 return Self::become_target(core, fx, record, op, from);
             }
             // The target's standby died with the earlier incarnation, so this migration cannot finish.
-            VmOwnershipPhase::Moving { op, to, .. } if to.node == me.node => {
+            VmOwnershipPhase::Migrating { op, to, .. } if to.node == me.node => {
                 core.abort_migration(fx, op, record.generation, RESTARTED.into())
             }
-            VmOwnershipPhase::Arriving { op, to, .. } if to == me => {
+            VmOwnershipPhase::SwitchedOver { op, to, .. } if to == me => {
                 // The switchover was won, but the copy was lost before it ran: only a target that failed gets here.
                 let reason = core.failure_reason(op).expect("a target that resumed its guest stays in its role");
                 hand_back(core, fx, record, op, reason);
             }
-            VmOwnershipPhase::Arriving { op, to, .. } if to.node == me.node => {
+            VmOwnershipPhase::SwitchedOver { op, to, .. } if to.node == me.node => {
                 if core.unused_standby == Some(op) {
                     // The earlier incarnation's standby certainly never ran, so the source may resume (safety rule 17).
                     hand_back(core, fx, record, op, RESTARTED.into());
@@ -115,7 +115,9 @@ impl IdleRole {
                 }
             }
             // Only other nodes are involved.
-            VmOwnershipPhase::Running { .. } | VmOwnershipPhase::Moving { .. } | VmOwnershipPhase::Arriving { .. } => {}
+            VmOwnershipPhase::Running { .. }
+            | VmOwnershipPhase::Migrating { .. }
+            | VmOwnershipPhase::SwitchedOver { .. } => {}
         }
         None
     }
@@ -124,10 +126,10 @@ impl IdleRole {
     fn claim_if_due(&mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor) {
         let wanted = record.desired == DesiredVmState::Running && record.home == core.me.node;
         // Failed starts delay the next one, so that a broken VM does not restart in a tight loop.
-        let due = core.now >= self.not_before(core, record);
-        // `ready`: its volumes exist and no shutdown defers it. A daemon that is about to exit starts no more guests,
-        // whether it powers them off or keeps them.
-        let may_start = record.ready && !core.powering_off && !core.keeping;
+        let due = core.now >= self.next_start_at(core, record);
+        // `may_start`: its volumes exist and no shutdown defers it. A daemon that is about to exit starts no more
+        // guests, whether it powers them off or keeps them.
+        let may_start = record.may_start && !core.powering_off && !core.keeps_guests_on_exit;
         // `should_yield` comes last, because it starts the limited wait for VMs of higher priority.
         if wanted && may_start && due && !self.should_yield(core, record) {
             claim(core, fx, record);
@@ -138,13 +140,13 @@ impl IdleRole {
     fn launch(&self, core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor) -> Option<VmRole> {
         // Wait out the delay after a failed restore. A daemon that is exiting and keeping its guests leaves the start
         // to its next incarnation. And no guest starts until the quorum has confirmed the ownership (safety rule 3).
-        if core.now < self.next_launch_at(core) || core.keeping || !core.confirmed(fx) {
+        if core.now < self.next_launch_at(core) || core.keeps_guests_on_exit || !core.ensure_confirmed(fx) {
             return None;
         }
 
         let generation = record.generation;
         // A kept guest is valid only if the VM cannot have run anywhere since it was paused.
-        let restoring = core.can_restore(record);
+        let restoring = core.can_restore_kept_guest(record);
         if restoring {
             fx.push(VmEffect::RestoreKept { generation });
         } else {
@@ -176,27 +178,27 @@ impl IdleRole {
     }
 
     /// An earlier incarnation owns the VM. Its guest was kept, continues elsewhere, or died with it.
-    fn after_restart(&mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor) {
-        if core.keeping {
+    fn after_daemon_restart(&mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor) {
+        if core.keeps_guests_on_exit {
             // This daemon is about to exit too, and its next incarnation handles the VM.
             return;
         }
-        // `leases` is a level check: the entry `Continue` needs the same level as leases.
-        if record.leases && core.kept_guest == Some(record.generation) {
-            // The guest was kept at the current generation, so it has not run since, and `Continue` claims it for this
-            // incarnation. No target can have a copy: a guest is kept only after its migration has ended.
+        // `leases_supported` is a level check: the entry `ResumeKeptGuest` needs the same level as leases.
+        if record.leases_supported && core.kept_generation == Some(record.generation) {
+            // The guest was kept at the current generation, so it has not run since, and `ResumeKeptGuest` claims it
+            // for this incarnation. No target can have a copy: a guest is kept only after its migration has ended.
             return propose_continue(core, fx, record);
         }
 
-        let migrating = matches!(record.phase, VmOwnershipPhase::Moving { .. });
-        if migrating && (core.now < self.target_deadline(core) || !core.confirmed(fx)) {
+        let migrating = matches!(record.phase, VmOwnershipPhase::Migrating { .. });
+        if migrating && (core.now < self.target_deadline(core) || !core.ensure_confirmed(fx)) {
             // The target may have everything by now and be about to report it; if not, it gives up by itself. Without a
             // leader it cannot report anything, so there must be one when the time is up.
             self.waiting_since.get_or_insert(core.now);
             // Either entry would end the migration, and with it the target's copy, which may be the last one.
             let gives_up_guest =
                 |command: &Command| matches!(command, Command::Vm(VmCommand::Claim { .. } | VmCommand::Release { .. }));
-            return core.withdraw(fx, gives_up_guest);
+            return core.withdraw_proposals(fx, gives_up_guest);
         }
 
         let protects = record.protecting_pair().is_some();
@@ -226,7 +228,7 @@ impl IdleRole {
     ) -> Option<VmRole> {
         // An idle node has no copy, so a pair that already protects the VM has lost it.
         let owner = match record.phase.owner() {
-            Some(owner) if !pair.protects => owner,
+            Some(owner) if !pair.is_protecting => owner,
             Some(_) | None => {
                 self.after_losing_copy(core, fx, record, pair);
                 return None;
@@ -260,15 +262,16 @@ impl IdleRole {
         record: &VmRecordForActor,
         pair: &LockstepPair,
     ) {
-        if self.awaited != record.owner_incarnation {
+        if self.awaited_incarnation != record.owner_incarnation {
             // A new daemon there gets the full timeout to restore a kept guest.
-            self.awaited = record.owner_incarnation;
+            self.awaited_incarnation = record.owner_incarnation;
             self.waiting_since = None;
         }
         self.waiting_since.get_or_insert(core.now);
 
-        // `may_resign` is a level check: an older cluster lets only the owner end a pair that protects the VM.
-        if record.may_resign && core.now >= self.owner_deadline(core) {
+        // `secondary_may_end_pair` is a level check: an older cluster lets only the owner end a pair that protects the
+        // VM.
+        if record.secondary_may_end_pair && core.now >= self.owner_deadline(core) {
             core.end_pair(fx, pair.op, record.generation, "the copy was lost, and its owner is unresponsive");
         }
     }
@@ -300,7 +303,7 @@ impl IdleRole {
 
     /// Handles a lockstep takeover whose guest has not been reported running, on a node without a machine for the VM.
     /// Returns `true` if the node must stay idle, and `false` if normal handling applies. `takeover.from` is the former
-    /// primary; `in_vain` means that the log records that the guest never ran on the secondary.
+    /// primary; `guest_never_ran` means that the log records that the guest never ran on the secondary.
     fn awaits_takeover(&mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor) -> bool {
         let Some(takeover) = record.takeover else { return false };
         let me = core.me;
@@ -308,20 +311,20 @@ impl IdleRole {
         if record.phase.owner().is_none_or(|owner| owner.node != me.node) {
             // A guest that was kept here may continue only once the log records that it never ran on the secondary
             // (safety rule 17).
-            let kept = core.kept_guest.is_some_and(|kept| record.kept_generation(kept, me.node).is_some());
-            if takeover.in_vain && kept && !core.is_shutting_down() {
+            let kept = core.kept_generation.is_some_and(|kept| record.kept_generation(kept, me.node).is_some());
+            if takeover.guest_never_ran && kept && !core.is_shutting_down() {
                 propose_continue(core, fx, record);
             }
             return true;
         }
-        if takeover.from.node == me.node {
+        if takeover.previous_owner.node == me.node {
             // The takeover failed, and the VM has come back to this node.
             return false;
         }
 
         // This node took the VM over, and has no copy of the guest any more.
         let reason = core.failure_reason(takeover.op).unwrap_or_else(|| NEVER_RAN.into());
-        if !takeover.in_vain {
+        if !takeover.guest_never_ran {
             // `failed_takeover` is this node's own proof that the guest never ran here. Only with it may the node
             // report the failure, which lets the former primary resume.
             if core.failed_takeover != Some(takeover.op) {
@@ -337,7 +340,7 @@ impl IdleRole {
         if core.now < lockstep_primary::takeover_deadline(core, since) {
             return true;
         }
-        if record.owned_by(me) {
+        if record.is_owned_by(me) {
             // This entry excludes the former primary. The guest then reboots.
             release(core, fx, record, VmStopCause::StartFailed(reason));
             return true;
@@ -352,12 +355,12 @@ impl IdleRole {
             return false;
         }
         let since = *self.yielding_since.get_or_insert(core.now);
-        core.now < since + core.limits.priority_wait_ms
+        core.now < since + core.timeouts.priority_wait_ms
     }
 
     /// The end of that time, if it has begun.
     fn yield_deadline(&self, core: &VmCore) -> Option<Millis> {
-        if_future(core, self.yielding_since? + core.limits.priority_wait_ms)
+        if_future(core, self.yielding_since? + core.timeouts.priority_wait_ms)
     }
 
     fn takeover_deadline(&self, core: &VmCore) -> Millis {
@@ -367,7 +370,7 @@ impl IdleRole {
     /// The deadline for the owner to react after the copy here was lost. Its daemon may be restarting too, and keep the
     /// guest for its next incarnation or wait for this node.
     fn owner_deadline(&self, core: &VmCore) -> Millis {
-        self.takeover_deadline(core) + core.limits.take_over_ms
+        self.takeover_deadline(core) + core.timeouts.take_over_ms
     }
 
     /// Prepares to receive the migration `op`, or aborts it if this node has already failed at it or is shutting down.
@@ -383,13 +386,13 @@ impl IdleRole {
             return None;
         }
         // Accept pages only from this source, operation and generation (safety rule 4), and create a standby for them.
-        fx.push(VmEffect::Admit { op, from, generation: record.generation });
+        fx.push(VmEffect::AdmitSource { op, from, generation: record.generation });
         fx.push(VmEffect::Launch { standby: true, generation: record.generation });
-        Some(VmRole::Sink(MigrationTargetRole::new(op, from, record.generation, core.now)))
+        Some(VmRole::MigrationTarget(MigrationTargetRole::new(op, from, record.generation, core.now)))
     }
 
     /// The earliest time for the next start. Always from the newest record: a user's start ends the delay.
-    fn not_before(&self, core: &VmCore, record: &VmRecordForActor) -> Millis {
+    fn next_start_at(&self, core: &VmCore, record: &VmRecordForActor) -> Millis {
         self.since + backoff_ms(core, record.failed_starts)
     }
 
@@ -412,7 +415,7 @@ impl IdleRole {
         match record.phase {
             // A start waits both for VMs of higher priority and for the delay after failed starts, so the later one
             // counts.
-            VmOwnershipPhase::Stopped { .. } => self.yield_deadline(core).max(Some(self.not_before(core, record))),
+            VmOwnershipPhase::Stopped { .. } => self.yield_deadline(core).max(Some(self.next_start_at(core, record))),
             // An owner without its guest waits for the secondary to take over. A secondary without its copy waits for
             // the owner to end the pair.
             VmOwnershipPhase::Running { owner } if record.pair.is_some() => {
@@ -421,23 +424,25 @@ impl IdleRole {
                 if_future(core, until)
             }
             // An earlier incarnation was the source, and the target may still switch over.
-            VmOwnershipPhase::Moving { from, .. } if from.node == core.me.node && from != core.me => {
+            VmOwnershipPhase::Migrating { from, .. } if from.node == core.me.node && from != core.me => {
                 if_future(core, self.target_deadline(core))
             }
             // This incarnation owns the VM, and waits to retry the restore of a kept guest.
-            VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Moving { from: owner, .. } if owner == core.me => {
+            VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Migrating { from: owner, .. }
+                if owner == core.me =>
+            {
                 if_future(core, self.next_launch_at(core))
             }
             // The reboot of a guest that died with an earlier incarnation may wait for VMs of higher priority.
-            VmOwnershipPhase::Running { .. } | VmOwnershipPhase::Moving { .. } | VmOwnershipPhase::Arriving { .. } => {
-                self.yield_deadline(core)
-            }
+            VmOwnershipPhase::Running { .. }
+            | VmOwnershipPhase::Migrating { .. }
+            | VmOwnershipPhase::SwitchedOver { .. } => self.yield_deadline(core),
         }
     }
 
     /// The deadline for the target of an earlier incarnation's migration to switch over. It needs a leader for that.
     fn target_deadline(&self, core: &VmCore) -> Millis {
-        self.waiting_since.unwrap_or(core.now).max(core.leader_changed_at) + core.limits.switchover_ms
+        self.waiting_since.unwrap_or(core.now).max(core.leader_changed_at) + core.timeouts.switchover_ms
     }
 }
 
@@ -462,7 +467,7 @@ fn backoff_ms(core: &VmCore, failures: u32) -> u64 {
     }
     // The cap only keeps the shift from overflowing.
     let doublings = (failures - 1).min(16);
-    (core.limits.restart_ms << doublings).min(core.limits.restart_ms_max)
+    (core.timeouts.start_backoff_ms << doublings).min(core.timeouts.start_backoff_ms_max)
 }
 
 fn claim(core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor) {
@@ -470,7 +475,10 @@ fn claim(core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor) {
 }
 
 fn propose_continue(core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor) {
-    core.propose(fx, VmCommand::Continue { vm: core.vm, expect: record.generation, incarnation: core.me.incarnation });
+    core.propose(
+        fx,
+        VmCommand::ResumeKeptGuest { vm: core.vm, expect: record.generation, incarnation: core.me.incarnation },
+    );
 }
 
 fn release(core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor, cause: VmStopCause) {
@@ -479,5 +487,5 @@ fn release(core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor, cause
 }
 
 fn hand_back(core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor, op: OpId, reason: String) {
-    core.propose(fx, VmCommand::GiveBack { vm: core.vm, op, expect: record.generation, reason });
+    core.propose(fx, VmCommand::HandBack { vm: core.vm, op, expect: record.generation, reason });
 }

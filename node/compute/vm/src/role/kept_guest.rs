@@ -60,7 +60,7 @@ impl KeptGuestRole {
         match event {
             // A pause that was requested earlier, for another reason, may report too, and must not reset a later stage.
             VmEvent::Paused if self.stage == PreservationStage::Pausing => self.stage = PreservationStage::Paused,
-            VmEvent::Kept => self.stage = PreservationStage::Done,
+            VmEvent::GuestKept => self.stage = PreservationStage::Done,
             VmEvent::KeepFailed(_) => self.stage = PreservationStage::Failed,
             VmEvent::GuestOff => self.powered_off = true,
             VmEvent::MachineExited(reason) | VmEvent::GuestFailed(reason) => self.exit_reason = Some(reason),
@@ -75,7 +75,7 @@ impl KeptGuestRole {
     /// Pauses the guest and saves it for the daemon's next incarnation (safety rule 22), unless it stops first.
     pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
         if let Some(record) = &core.view.vm
-            && record.owned_by(core.me)
+            && record.is_owned_by(core.me)
             && record.generation > self.generation
         {
             // No other node owned it in between: its pair has ended, as when its secondary's replicas leave their sets.
@@ -83,18 +83,20 @@ impl KeptGuestRole {
             core.advance_generation(self.generation);
         }
         // If this incarnation is no longer the owner, the secondary may have taken over and this copy is its fallback.
-        let Some(record) = core.owned(self.generation).cloned() else { return self.step_after_takeover(core, fx) };
+        let Some(record) = core.record_if_owned(self.generation).cloned() else {
+            return self.step_after_takeover(core, fx);
+        };
 
         if self.stage == PreservationStage::Done {
             // Whatever happens to this machine now, the next incarnation has a complete copy.
-            return RoleTransition::Stay(VmRole::Keeping(self));
+            return RoleTransition::Stay(VmRole::KeptGuest(self));
         }
 
         if self.exit_reason.is_some() && !core.hung && record.protecting_pair().is_some() {
             // The machine has failed, and its secondary has the last copy, which a release would throw away. This
             // daemon exits, and the next one waits for the takeover. A hung guest is excepted: it hangs in that copy,
             // too.
-            return core.discard(fx);
+            return core.discard_machine(fx);
         }
         // A guest whose watchdog has expired is not worth keeping. It is released as failed, so that it reboots.
         if core.hung {
@@ -109,48 +111,51 @@ impl KeptGuestRole {
 
         if self.has_failed_for_good(core) {
             // The guest could not be saved. It resumes, and has the daemon's remaining time to power off.
-            core.keeping = false;
+            core.keeps_guests_on_exit = false;
             core.keep_failed = true;
             return RoleTransition::Switch(VmRole::Running(RunningRole::paused(self.generation)));
         }
         // `true`: save the guest as soon as it is paused.
         self.advance(core, fx, true);
-        RoleTransition::Stay(VmRole::Keeping(self))
+        RoleTransition::Stay(VmRole::KeptGuest(self))
     }
 
     /// Another incarnation owns the VM. If it is the secondary, which may fail before resuming the guest, this copy is
     /// preserved. It never runs before the log records that the takeover failed.
     fn step_after_takeover(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
         let takeover = match core.view.vm.as_ref().and_then(|record| record.takeover_from(core.me.node)) {
-            Some(takeover) if takeover.from == core.me => takeover,
+            Some(takeover) if takeover.previous_owner == core.me => takeover,
             // No takeover from this node is open, so this copy can no longer be needed.
-            Some(_) | None => return core.discard(fx),
+            Some(_) | None => return core.discard_machine(fx),
         };
         // Only the new owner may send frames (safety rule 1).
         core.close_gate(fx);
 
         if self.stage == PreservationStage::Done {
             // The guest is saved, and this daemon is exiting: its next incarnation finds the saved state.
-            if core.keeping {
-                return RoleTransition::Stay(VmRole::Keeping(self));
+            if core.keeps_guests_on_exit {
+                return RoleTransition::Stay(VmRole::KeptGuest(self));
             }
             // Only the machine is discarded. This incarnation restores the saved guest, in a new machine with working
             // network access.
-            core.kept_guest = Some(self.generation);
-            return core.discard(fx);
+            core.kept_generation = Some(self.generation);
+            return core.discard_machine(fx);
         }
         // A guest that has stopped or cannot be saved is of no use as a fallback.
         if self.exit_reason.is_some() || self.powered_off || self.has_failed_for_good(core) {
-            return core.discard(fx);
+            return core.discard_machine(fx);
         }
 
-        // The guest is saved only to be restored: after a failed takeover (`in_vain`), or by the next incarnation if
-        // this daemon cannot wait for the takeover's end. An exiting daemon saves it only if it keeps its guests at
-        // all.
-        let save =
-            if core.exiting { core.keeping && (takeover.in_vain || core.handoff_timed_out) } else { takeover.in_vain };
+        // The guest is saved only to be restored: after a failed takeover (`guest_never_ran`), or by the next
+        // incarnation if this daemon cannot wait for the takeover's end. An exiting daemon saves it only if it keeps
+        // its guests at all.
+        let save = if core.exiting {
+            core.keeps_guests_on_exit && (takeover.guest_never_ran || core.handoff_timed_out)
+        } else {
+            takeover.guest_never_ran
+        };
         self.advance(core, fx, save);
-        RoleTransition::Stay(VmRole::Keeping(self))
+        RoleTransition::Stay(VmRole::KeptGuest(self))
     }
 
     /// True if saving has failed and is not retried. Only an exiting daemon retries: see [`Self::advance`].
@@ -169,15 +174,17 @@ impl KeptGuestRole {
                 // The pause has closed the gate, so this only updates the core's record of it.
                 core.mark_gate_closed();
                 if save {
-                    fx.push(VmEffect::Keep { generation: self.generation });
+                    fx.push(VmEffect::KeepGuest { generation: self.generation });
                     self.stage = PreservationStage::Saving;
                 }
             }
             // Saving failed while the daemon is exiting, and is retried. The secondary may still take over, or the
             // guest may resume here: this copy must last as long as this daemon.
-            PreservationStage::Failed => self.stage = PreservationStage::RetryAt(core.now + core.limits.restart_ms),
+            PreservationStage::Failed => {
+                self.stage = PreservationStage::RetryAt(core.now + core.timeouts.start_backoff_ms)
+            }
             PreservationStage::RetryAt(at) if core.now >= at => {
-                fx.push(VmEffect::Keep { generation: self.generation });
+                fx.push(VmEffect::KeepGuest { generation: self.generation });
                 self.stage = PreservationStage::Saving;
             }
             PreservationStage::Pausing

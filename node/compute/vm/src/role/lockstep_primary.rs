@@ -20,7 +20,7 @@ pub(crate) struct PrimaryPairing {
     /// Only with a session.
     succession: Option<LockstepPairChange>,
     /// Ended sessions whose output has not been released yet.
-    draining: u32,
+    unreleased_sessions: u32,
 }
 
 /// One session with a secondary, from the entry that begins the pair to the one that ends it.
@@ -28,20 +28,20 @@ pub(crate) struct PrimaryPairing {
 struct LockstepPairSession {
     op: OpId,
     /// The secondary has a complete epoch, and later output is held.
-    copied: bool,
+    is_copied: bool,
     /// Protection is committed, and the session was notified.
-    protects: bool,
-    lost: Option<String>,
+    is_protecting: bool,
+    loss_reason: Option<String>,
 }
 
 impl LockstepPairSession {
     fn new(op: OpId) -> Self {
-        Self { op, copied: false, protects: false, lost: None }
+        Self { op, is_copied: false, is_protecting: false, loss_reason: None }
     }
 
     /// The reason to end the pair, or `None` if it stays.
     fn reason_to_end(&self, record: &VmRecordForActor) -> Option<String> {
-        if let Some(why) = &self.lost {
+        if let Some(why) = &self.loss_reason {
             return Some(why.clone());
         }
         // Lockstep was turned off, or the guest is to be killed. During an orderly stop it still runs, and stays
@@ -63,18 +63,21 @@ impl LockstepPairSession {
 
 /// True for the proposal that records that the secondary has a complete copy.
 pub(crate) fn is_paired_command(command: &Command) -> bool {
-    matches!(command, Command::Vm(VmCommand::Paired { .. }))
+    matches!(command, Command::Vm(VmCommand::ActivatePair { .. }))
 }
 
 impl PrimaryPairing {
-    /// For a successor that has become the primary: output is held for the secondary of the pair `op`. `lost` is the
-    /// reason if that secondary is lost.
-    pub(super) fn after_promotion(op: OpId, lost: Option<String>) -> Self {
-        Self { session: Some(LockstepPairSession { op, copied: true, protects: false, lost }), ..Self::default() }
+    /// For a successor that has become the primary: output is held for the secondary of the pair `op`. `loss_reason` is
+    /// the reason if that secondary is lost.
+    pub(super) fn after_promotion(op: OpId, loss_reason: Option<String>) -> Self {
+        Self {
+            session: Some(LockstepPairSession { op, is_copied: true, is_protecting: false, loss_reason }),
+            ..Self::default()
+        }
     }
 
     /// True if the guest is paused and a new pair may have been committed.
-    pub(super) fn may_be_regrouped(&self) -> bool {
+    pub(super) fn may_have_new_pair(&self) -> bool {
         self.succession.as_ref().is_some_and(LockstepPairChange::is_proposed)
     }
 
@@ -84,7 +87,8 @@ impl PrimaryPairing {
             return Some(activity);
         }
         // Without its secondary, nothing releases the guest's output until the end of the pair is committed.
-        let is_held = self.session.as_ref().is_some_and(|session| session.protects && session.lost.is_some());
+        let is_held =
+            self.session.as_ref().is_some_and(|session| session.is_protecting && session.loss_reason.is_some());
         is_held.then_some(VmRoleActivityKind::OutputHeld)
     }
 
@@ -94,29 +98,32 @@ impl PrimaryPairing {
             succession.handle(event);
         }
         match (event, &mut self.session) {
-            // `draining` counts the ended pairs whose held output has yet to be released. A migration waits for them.
-            (VmEvent::Unpaired, _) => self.draining = self.draining.saturating_sub(1),
-            (VmEvent::PairCopied, Some(session)) => session.copied = true,
-            (VmEvent::SessionLost(why) | VmEvent::PeerRefused(why), Some(session)) => session.lost = Some(why.clone()),
+            // `unreleased_sessions` counts the ended pairs whose held output has yet to be released. A migration waits
+            // for them.
+            (VmEvent::Unpaired, _) => self.unreleased_sessions = self.unreleased_sessions.saturating_sub(1),
+            (VmEvent::PairCopied, Some(session)) => session.is_copied = true,
+            (VmEvent::SessionLost(why) | VmEvent::PeerRefused(why), Some(session)) => {
+                session.loss_reason = Some(why.clone())
+            }
             _ => {}
         }
     }
 
     /// True if there is no secondary and no output waits for one.
     pub(crate) fn is_unpaired(&self) -> bool {
-        self.session.is_none() && self.draining == 0
+        self.session.is_none() && self.unreleased_sessions == 0
     }
 
     /// True until the secondary protects the guest.
     pub(super) fn is_copying(&self) -> bool {
-        self.session.as_ref().is_some_and(|session| !session.protects)
+        self.session.as_ref().is_some_and(|session| !session.is_protecting)
     }
 
     /// The guest is about to be paused for another reason: an unfinished copy is abandoned, and begun again afterwards.
-    pub(super) fn interrupt(&mut self, fx: &mut Effects) {
+    pub(super) fn abandon_initial_copy(&mut self, fx: &mut Effects) {
         if let Some(session) = &mut self.session {
             let why = "its owner temporarily lost its lease";
-            session.lost.get_or_insert_with(|| why.into());
+            session.loss_reason.get_or_insert_with(|| why.into());
             fx.push(VmEffect::Disconnect { reason: why.into() });
         }
     }
@@ -126,7 +133,7 @@ impl PrimaryPairing {
         self.succession = None;
         if self.session.take().is_some() {
             // The held output takes time to leave. The event `Unpaired` reports that, and lowers the count.
-            self.draining += 1;
+            self.unreleased_sessions += 1;
             fx.push(VmEffect::Unpair { generation });
         }
     }
@@ -144,7 +151,7 @@ impl PrimaryPairing {
         // The log has no pair, so any session ends and its held output may leave (safety rule 10).
         let Some(pair) = &record.pair else { return self.unpair(fx, generation) };
         let op = pair.op;
-        if core.keeping && !pair.protects {
+        if core.keeps_guests_on_exit && !pair.is_protecting {
             // The daemon is exiting and keeps its guests. This secondary cannot take over yet, and the guest is kept
             // only once the pair has ended.
             return core.end_pair(fx, op, generation, "the daemon of its node is being restarted");
@@ -155,13 +162,13 @@ impl PrimaryPairing {
         };
 
         // Acknowledgements release output only once the log lets the secondary take over (safety rule 8).
-        if pair.protects && session.copied && !session.protects {
-            session.protects = true;
-            fx.push(VmEffect::Protected { generation });
+        if pair.is_protecting && session.is_copied && !session.is_protecting {
+            session.is_protecting = true;
+            fx.push(VmEffect::BeginProtection { generation });
         }
 
         // A guest that was paused for a successor resumes only once the log no longer lists it (safety rule 25).
-        let successor = record.waiting_successor();
+        let successor = record.pending_successor();
         if let Some(succession) = &self.succession
             && successor.is_none_or(|successor| successor.op != succession.op())
         {
@@ -171,10 +178,10 @@ impl PrimaryPairing {
 
         if let Some(reason) = session.reason_to_end(record) {
             core.end_pair(fx, op, generation, reason);
-        } else if session.copied && !pair.protects {
+        } else if session.is_copied && !pair.is_protecting {
             // The secondary has a complete epoch and output is held, so the log may now let it take over.
-            core.propose(fx, VmCommand::Paired { vm: core.vm, op, expect: generation });
-        } else if session.protects
+            core.propose(fx, VmCommand::ActivatePair { vm: core.vm, op, expect: generation });
+        } else if session.is_protecting
             && let Some(successor) = successor
         {
             // A successor is to replace the primary or the secondary. Only an established pair can change nodes.
@@ -187,13 +194,13 @@ impl PrimaryPairing {
     /// Handles a pair in the log for which there is no session.
     fn begin_session(&mut self, core: &mut VmCore, fx: &mut Effects, pair: &LockstepPair, generation: Generation) {
         let op = pair.op;
-        if !pair.protects {
+        if !pair.is_protecting {
             // A new pair begins with a copy of the guest. The previous pair's session may still be open, if this node
             // saw its end and the new beginning at once.
             self.unpair(fx, generation);
-            fx.push(VmEffect::Pair { op, to: pair.secondary, generation });
+            fx.push(VmEffect::CopyToSecondary { op, to: pair.secondary, generation });
             self.session = Some(LockstepPairSession::new(op));
-        } else if self.may_be_regrouped() {
+        } else if self.may_have_new_pair() {
             // This node's `Regroup`, the entry that puts a successor into the pair, is committed. The new secondary has
             // an identical guest, and needs no copy.
             fx.push(VmEffect::ContinuePair { op, to: pair.secondary, generation });
@@ -208,5 +215,5 @@ impl PrimaryPairing {
 
 /// The deadline for a secondary to report its takeover. It cannot do so without a leader.
 pub(super) fn takeover_deadline(core: &VmCore, handed_off: Millis) -> Millis {
-    handed_off.max(core.leader_changed_at) + core.limits.take_over_ms
+    handed_off.max(core.leader_changed_at) + core.timeouts.take_over_ms
 }

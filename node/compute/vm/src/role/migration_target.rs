@@ -24,16 +24,16 @@ pub(crate) struct MigrationTargetRole {
     /// The generation at which the source owns the VM.
     generation: Generation,
     since: Millis,
-    ready: bool,
+    standby_ready: bool,
     connected: bool,
     /// The source's measurements, and the time at which the last byte arrived.
     received: Option<(MigrationReport, Millis)>,
     loading: bool,
     loaded: bool,
     /// True while it is being recorded that the guest may act.
-    committing: bool,
-    committed: bool,
-    failed: Option<String>,
+    committing_to_run: bool,
+    committed_to_run: bool,
+    failure: Option<String>,
 }
 
 impl MigrationTargetRole {
@@ -43,14 +43,14 @@ impl MigrationTargetRole {
             from,
             generation,
             since,
-            ready: false,
+            standby_ready: false,
             connected: false,
             received: None,
             loading: false,
             loaded: false,
-            committing: false,
-            committed: false,
-            failed: None,
+            committing_to_run: false,
+            committed_to_run: false,
+            failure: None,
         }
     }
 
@@ -66,68 +66,69 @@ impl MigrationTargetRole {
     #[expect(clippy::wildcard_enum_match_arm, reason = "other events do not apply to a target")]
     pub(crate) fn handle(&mut self, event: VmEvent) {
         match event {
-            VmEvent::MachineReady => self.ready = true,
+            VmEvent::MachineReady => self.standby_ready = true,
             VmEvent::SourceConnected => self.connected = true,
-            VmEvent::MachineFailed(why) => self.failed = Some(format!("the target could not create a standby: {why}")),
-            VmEvent::MachineExited(why) => self.failed = Some(format!("the target's standby exited: {why}")),
+            VmEvent::MachineFailed(why) => self.failure = Some(format!("the target could not create a standby: {why}")),
+            VmEvent::MachineExited(why) => self.failure = Some(format!("the target's standby exited: {why}")),
             VmEvent::LoadFailed(why) => {
-                self.failed = Some(format!("the target could not load the device state: {why}"))
+                self.failure = Some(format!("the target could not load the device state: {why}"))
             }
-            VmEvent::Loaded => self.loaded = true,
+            VmEvent::DeviceStateLoaded => self.loaded = true,
             // This host has recorded that the guest may run, so a restarted daemon will not return the VM to its
             // source.
-            VmEvent::CommittedToRun => self.committed = true,
+            VmEvent::CommittedToRun => self.committed_to_run = true,
             VmEvent::CommitToRunFailed(why) => {
-                self.failed = Some(format!("the target could not record that the guest runs: {why}"));
+                self.failure = Some(format!("the target could not record that the guest runs: {why}"));
             }
             VmEvent::AllReceived { report, at } => self.received = Some((report, at)),
             // Once everything has arrived, the source is no longer needed.
             VmEvent::SessionLost(reason) if self.received.is_none() => {
-                self.failed = Some(format!("the connection to the source was lost: {reason}"));
+                self.failure = Some(format!("the connection to the source was lost: {reason}"));
             }
-            VmEvent::PeerAbandoned(reason) if self.received.is_none() => self.failed = Some(reason),
+            VmEvent::PeerAbandoned(reason) if self.received.is_none() => self.failure = Some(reason),
             _ => {}
         }
     }
 
-    /// Advances an incoming migration. The phase is `Moving` before its switchover, and `Arriving` after it.
+    /// Advances an incoming migration. The phase is `Migrating` before its switchover, and `SwitchedOver` after it.
     pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
         let me = core.me;
         let Some(record) = core.view.vm.clone() else { return self.leave(core, fx, "the VM was deleted") };
 
         if self.setup_deadline(core).is_some_and(|due| core.now >= due) {
-            let late = if self.ready { "the source did not connect" } else { "the target's standby was not ready" };
-            self.failed.get_or_insert_with(|| format!("{late} in time"));
+            let late =
+                if self.standby_ready { "the source did not connect" } else { "the target's standby was not ready" };
+            self.failure.get_or_insert_with(|| format!("{late} in time"));
         }
         // The standby would die with this daemon. Giving up now lets the source continue with its copy.
         if core.exiting {
-            self.failed.get_or_insert_with(|| TARGET_EXITING.into());
+            self.failure.get_or_insert_with(|| TARGET_EXITING.into());
         }
 
         match record.phase {
-            VmOwnershipPhase::Moving { op, from, to } if op == self.op && to == me => {
+            VmOwnershipPhase::Migrating { op, from, to } if op == self.op && to == me => {
                 assert_eq!((from, record.generation), (self.from, self.generation), "a migration keeps its source");
                 // The source aborts a cancelled migration, but it may no longer be there to do so. Once everything has
                 // arrived, this may be the last copy, so the switchover goes ahead.
-                if record.cancel && self.received.is_none() {
-                    self.failed.get_or_insert_with(|| "cancelled".into());
+                if record.cancel_requested && self.received.is_none() {
+                    self.failure.get_or_insert_with(|| "cancelled".into());
                 }
                 self.step_before_switchover(core, fx)
             }
-            VmOwnershipPhase::Arriving { op, to, .. } if op == self.op && to == me => {
+            VmOwnershipPhase::SwitchedOver { op, to, .. } if op == self.op && to == me => {
                 assert_eq!(record.generation, self.generation.next(), "a switchover raises the generation by one");
                 self.step_after_switchover(core, fx, record.generation)
             }
             VmOwnershipPhase::Stopped { .. }
             | VmOwnershipPhase::Running { .. }
-            | VmOwnershipPhase::Moving { .. }
-            | VmOwnershipPhase::Arriving { .. } => self.leave(core, fx, "the migration is over"),
+            | VmOwnershipPhase::Migrating { .. }
+            | VmOwnershipPhase::SwitchedOver { .. } => self.leave(core, fx, "the migration is over"),
         }
     }
 
     /// Proposes the switchover once everything has arrived.
     fn step_before_switchover(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
-        if let Some(reason) = self.failed.take() {
+        if let Some(reason) = self.failure.take() {
             return self.fail(core, fx, reason);
         }
 
@@ -136,34 +137,34 @@ impl MigrationTargetRole {
         if self.received.is_some() {
             if !self.loading {
                 self.loading = true;
-                fx.push(VmEffect::Load);
+                fx.push(VmEffect::LoadDeviceState);
             }
             let incarnation = core.me.incarnation;
             core.propose(fx, VmCommand::Switchover { vm: core.vm, op: self.op, expect: self.generation, incarnation });
         }
-        RoleTransition::Stay(VmRole::Sink(self))
+        RoleTransition::Stay(VmRole::MigrationTarget(self))
     }
 
     /// Resumes the guest under the new `generation`, once it is loaded and the view is confirmed.
     fn step_after_switchover(mut self, core: &mut VmCore, fx: &mut Effects, generation: Generation) -> RoleTransition {
         // The guest has not run here, so after a failure the VM is handed back to its source, which is still paused.
-        if let Some(reason) = self.failed.take() {
+        if let Some(reason) = self.failure.take() {
             return self.fail(core, fx, reason);
         }
         let (report, received_at) = self.received.clone().expect("nobody but this core proposes its switchover");
         // The switchover's reply may be old by the time the load ends, and stale state must not start a guest (rule 3).
-        if !self.loaded || !core.confirmed(fx) {
-            return RoleTransition::Stay(VmRole::Sink(self));
+        if !self.loaded || !core.ensure_confirmed(fx) {
+            return RoleTransition::Stay(VmRole::MigrationTarget(self));
         }
 
         // After a restart, the daemon hands the VM back only if this copy certainly never ran (safety rule 17). So it
         // records that the guest may run before it does.
-        if !self.committing {
-            self.committing = true;
+        if !self.committing_to_run {
+            self.committing_to_run = true;
             fx.push(VmEffect::CommitToRun { op: self.op });
         }
-        if !self.committed {
-            return RoleTransition::Stay(VmRole::Sink(self));
+        if !self.committed_to_run {
+            return RoleTransition::Stay(VmRole::MigrationTarget(self));
         }
 
         core.resume(fx, generation);
@@ -181,20 +182,20 @@ impl MigrationTargetRole {
 
     fn leave(self, core: &mut VmCore, fx: &mut Effects, reason: &str) -> RoleTransition {
         fx.push(VmEffect::Disconnect { reason: reason.into() });
-        core.discard(fx)
+        core.discard_machine(fx)
     }
 
     /// The time by which the standby must be ready and its source connected. A connection that is lost later is
     /// reported to the core.
     fn setup_deadline(&self, core: &VmCore) -> Option<Millis> {
-        if self.received.is_some() || (self.ready && self.connected) {
+        if self.received.is_some() || (self.standby_ready && self.connected) {
             return None;
         }
-        Some(self.since + core.limits.connect_ms)
+        Some(self.since + core.timeouts.connect_ms)
     }
 
     pub(crate) fn deadline(&self, core: &VmCore) -> Option<Millis> {
-        if self.failed.is_some() {
+        if self.failure.is_some() {
             return None;
         }
         self.setup_deadline(core)

@@ -57,7 +57,7 @@ impl LockstepPairChange {
             PairChangeStage::Copied
         } else {
             let bandwidth = record.migration_options.and_then(|options| options.bandwidth);
-            fx.push(VmEffect::Prepare { op, to, generation: record.generation, bandwidth });
+            fx.push(VmEffect::CopyToSuccessor { op, to, generation: record.generation, bandwidth });
             PairChangeStage::Copying
         };
         Self { successor, stage, progress: None, copied_at: None }
@@ -75,7 +75,7 @@ impl LockstepPairChange {
     /// The activity of a primary that is paused for a migration.
     pub(super) fn activity(&self) -> Option<VmRoleActivityKind> {
         let paused = matches!(self.stage, PairChangeStage::Paused | PairChangeStage::Proposed);
-        (paused && self.successor.of == PairRole::Owner).then_some(VmRoleActivityKind::HandedOver)
+        (paused && self.successor.role == PairRole::Owner).then_some(VmRoleActivityKind::HandedOver)
     }
 
     /// Records the progress of the successor's copy and of the guest's pause. Events of an earlier change are ignored.
@@ -83,10 +83,12 @@ impl LockstepPairChange {
         let current = self.successor.op;
         match (event, &self.stage) {
             // Only a change of the owner is a migration, whose progress users see.
-            (VmEvent::Preparing(progress), PairChangeStage::Copying) if self.successor.of == PairRole::Owner => {
+            (VmEvent::SuccessorProgress(progress), PairChangeStage::Copying)
+                if self.successor.role == PairRole::Owner =>
+            {
                 self.progress = Some(*progress)
             }
-            (VmEvent::Prepared { op }, PairChangeStage::Copying) if *op == current => {
+            (VmEvent::SuccessorCopied { op }, PairChangeStage::Copying) if *op == current => {
                 self.stage = PairChangeStage::Copied
             }
             (VmEvent::PausedAtEpoch { op }, PairChangeStage::Pausing) if *op == current => {
@@ -102,15 +104,15 @@ impl LockstepPairChange {
     }
 
     /// Takes the next step, while the log has this successor and `secondary` protects the guest. Once the successor has
-    /// a copy, the guest is paused and `Regroup` is proposed: the entry that puts the successor into the pair. The
-    /// pause keeps all copies identical until the log has decided (safety rule 25).
+    /// a copy, the guest is paused and `PromoteSuccessor` is proposed: the entry that puts the successor into the pair.
+    /// The pause keeps all copies identical until the log has decided (safety rule 25).
     pub(super) fn advance(&mut self, core: &mut VmCore, fx: &mut Effects, secondary: Owner, expect: Generation) {
         let op = self.successor.op;
         if let Some(progress) = self.progress.take() {
             fx.push(VmEffect::MigrationProgress(progress));
         }
 
-        if (core.exiting || core.keeping) && !self.is_proposed() {
+        if (core.exiting || core.keeps_guests_on_exit) && !self.is_proposed() {
             // The other nodes' daemons may exit too, and only an owner can keep a guest for its next incarnation.
             self.stage = PairChangeStage::Failed("the daemon of its node is shutting down".into());
         }
@@ -125,16 +127,18 @@ impl LockstepPairChange {
 
         match &self.stage {
             // Without a quorum the guest would stay paused until there is one (safety rule 6).
-            PairChangeStage::Copied if core.confirmed(fx) => {
+            PairChangeStage::Copied if core.ensure_confirmed(fx) => {
                 let (owner, secondary) = self.successor.resulting_pair(core.me, secondary);
                 fx.push(VmEffect::PauseAtEpoch { op, owner: owner.node, secondary: secondary.node });
                 self.stage = PairChangeStage::Pausing;
             }
             PairChangeStage::Paused => {
                 // Only once: the log refuses it only if the successor is gone, which the view is about to show.
-                core.propose(fx, VmCommand::Regroup { vm: core.vm, op, expect });
+                core.propose(fx, VmCommand::PromoteSuccessor { vm: core.vm, op, expect });
                 // `propose` does nothing during the backoff after a refusal.
-                if core.has_pending(|command| matches!(command, Command::Vm(VmCommand::Regroup { .. }))) {
+                if core
+                    .has_pending_proposal(|command| matches!(command, Command::Vm(VmCommand::PromoteSuccessor { .. })))
+                {
                     self.stage = PairChangeStage::Proposed;
                 }
             }

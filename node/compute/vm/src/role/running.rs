@@ -27,11 +27,11 @@ pub(crate) struct RunningRole {
     /// The last resume has succeeded. Stays true during a later pause, until the next resume is requested.
     resumed: bool,
     /// The result of the last resume is known.
-    resume_done: bool,
+    resume_answered: bool,
     /// The guest has run here: even if resuming it fails, no older copy may run.
     has_run: bool,
     /// The guest is new here, and the bridges have to learn that.
-    announce: bool,
+    must_announce_nics: bool,
     /// The incoming migration, whose completion must be reported.
     arrival: Option<MigrationArrival>,
     /// The time at which the power button was last pressed, if a stop is in progress.
@@ -42,16 +42,16 @@ pub(crate) struct RunningRole {
     resume_error: Option<String>,
     pairing: PrimaryPairing,
     /// The time at which it was handed to its secondary.
-    handed_off: Option<Millis>,
+    handed_off_at: Option<Millis>,
     /// Its lease has expired.
-    pause: Option<ExpiredLeasePause>,
+    lease_pause: Option<ExpiredLeasePause>,
     /// The deadline for retrying the resume. Set if there is no other copy and the guest has not run here yet.
     resume_deadline: Option<Millis>,
     /// The earliest time for the next attempt.
-    retry: Option<Millis>,
+    retry_at: Option<Millis>,
     /// It resumes from a lockstep epoch. Until it has run here, only this incarnation can roll its disks back to that
     /// epoch.
-    as_of_epoch: bool,
+    resumes_from_epoch: bool,
     /// It came with a pair, which may end before it runs.
     promoted: bool,
 }
@@ -70,8 +70,8 @@ struct MigrationArrival {
     op: OpId,
     report: MigrationReport,
     /// The time at which the last byte arrived, until the rest of the pause has been measured.
-    received: Option<Millis>,
-    began: Millis,
+    received_at: Option<Millis>,
+    began_at: Millis,
 }
 
 impl RunningRole {
@@ -80,55 +80,65 @@ impl RunningRole {
         Self { generation, ..Self::default() }
     }
 
-    /// Arrived by a migration that has targeted this node since `began`.
+    /// Arrived by a migration that has targeted this node since `began_at`.
     pub(crate) fn arrived(
         generation: Generation,
         op: OpId,
         report: MigrationReport,
         received: Millis,
-        began: Millis,
+        began_at: Millis,
     ) -> Self {
-        let arrival = Some(MigrationArrival { op, report, received: Some(received), began });
-        Self { announce: true, arrival, ..Self::started(generation) }
+        let arrival = Some(MigrationArrival { op, report, received_at: Some(received), began_at });
+        Self { must_announce_nics: true, arrival, ..Self::started(generation) }
     }
 
     /// This node was the successor and is now the primary. The resume is retried until `resume_deadline` only if no
     /// node can take over.
-    pub(super) fn in_lockstep(self, pairing: PrimaryPairing, resume_deadline: Millis, as_of_epoch: bool) -> Self {
-        Self { pairing, resume_deadline: Some(resume_deadline), as_of_epoch, promoted: true, ..self }
+    pub(super) fn in_lockstep(
+        self,
+        pairing: PrimaryPairing,
+        resume_deadline: Millis,
+        resumes_from_epoch: bool,
+    ) -> Self {
+        Self { pairing, resume_deadline: Some(resume_deadline), resumes_from_epoch, promoted: true, ..self }
     }
 
     /// Paused here; it is resumed once the log confirms that it may run.
     pub(crate) fn paused(generation: Generation) -> Self {
-        Self { resumed: true, pause: Some(ExpiredLeasePause::Paused), retry: Some(0), ..Self::retry(generation, false) }
+        Self {
+            resumed: true,
+            lease_pause: Some(ExpiredLeasePause::Paused),
+            retry_at: Some(0),
+            ..Self::after_failed_migration(generation, false)
+        }
     }
 
     /// Kept by the previous incarnation. Its resources may be unavailable until `resume_deadline`, as other hosts may
     /// have restarted too.
     pub(crate) fn restored(generation: Generation, resume_deadline: Millis) -> Self {
-        Self { resume_deadline: Some(resume_deadline), announce: true, ..Self::started(generation) }
+        Self { resume_deadline: Some(resume_deadline), must_announce_nics: true, ..Self::started(generation) }
     }
 
     /// Taken over from an unresponsive primary. Its disks may not be ready until `resume_deadline`: writes after the
     /// last epoch must be undone, and other hosts may just have died.
     pub(crate) fn taken_over(generation: Generation, resume_deadline: Millis) -> Self {
-        Self { as_of_epoch: true, ..Self::restored(generation, resume_deadline) }
+        Self { resumes_from_epoch: true, ..Self::restored(generation, resume_deadline) }
     }
 
     /// Continues here after a failed migration; `resumed`: it was never paused.
-    pub(crate) fn retry(generation: Generation, resumed: bool) -> Self {
-        Self { resumed, has_run: true, announce: !resumed, ..Self::started(generation) }
+    pub(crate) fn after_failed_migration(generation: Generation, resumed: bool) -> Self {
+        Self { resumed, has_run: true, must_announce_nics: !resumed, ..Self::started(generation) }
     }
 
     /// True while the guest is paused, not yet resumed on its new host, or slowed down for a memory copy.
     pub(crate) fn is_stalled(&self) -> bool {
-        self.announce || self.pause.is_some() || self.pairing.is_copying()
+        self.must_announce_nics || self.lease_pause.is_some() || self.pairing.is_copying()
     }
 
     pub(crate) fn activity(&self) -> VmRoleActivityKind {
-        match (self.pause, self.resumed) {
+        match (self.lease_pause, self.resumed) {
             // The guest is paused until the next attempt to resume it, not for lack of a lease.
-            (Some(_), _) if self.retry.is_some() => VmRoleActivityKind::Resuming,
+            (Some(_), _) if self.retry_at.is_some() => VmRoleActivityKind::Resuming,
             (Some(_), _) => VmRoleActivityKind::WaitingForLease,
             (None, true) => self.pairing.activity().unwrap_or(VmRoleActivityKind::Running),
             (None, false) => VmRoleActivityKind::Resuming,
@@ -143,27 +153,27 @@ impl RunningRole {
         match event {
             VmEvent::Resumed => {
                 self.resumed = true;
-                self.resume_done = true;
+                self.resume_answered = true;
                 self.has_run = true;
             }
             VmEvent::NotResumed(reason) => {
                 self.resume_error = Some(reason);
-                self.resume_done = true;
+                self.resume_answered = true;
             }
             VmEvent::NeverRan(reason) => {
                 self.resume_error = Some(reason);
-                self.resume_done = true;
+                self.resume_answered = true;
                 // The machine has exited, so nothing is left to try again with.
                 self.resume_deadline = None;
             }
             // The guest may have run, so this is an exit, and no older copy gets the VM back.
             VmEvent::ResumeUnknown(reason) => {
                 self.exit_reason = Some(reason);
-                self.resume_done = true;
+                self.resume_answered = true;
             }
             VmEvent::GuestOff => self.powered_off = true,
             // This role requests a pause only when the lease has expired.
-            VmEvent::Paused if self.pause.is_some() => self.pause = Some(ExpiredLeasePause::Paused),
+            VmEvent::Paused if self.lease_pause.is_some() => self.lease_pause = Some(ExpiredLeasePause::Paused),
             VmEvent::MachineExited(reason) | VmEvent::GuestFailed(reason) => self.exit_reason = Some(reason),
             _ => {}
         }
@@ -172,13 +182,13 @@ impl RunningRole {
     /// The time at which the role must step without an event: to retry a resume, to press the power button again, or to
     /// stop waiting for the secondary's takeover.
     pub(crate) fn deadline(&self, core: &VmCore) -> Option<Millis> {
-        if self.retry.is_some() {
-            return self.retry;
+        if self.retry_at.is_some() {
+            return self.retry_at;
         }
         if let Some(pressed_at) = self.button_pressed_at {
             return Some(pressed_at + POWER_BUTTON_RETRY_MS);
         }
-        self.handed_off.map(|at| lockstep_primary::takeover_deadline(core, at))
+        self.handed_off_at.map(|at| lockstep_primary::takeover_deadline(core, at))
     }
 
     /// Decides what happens to the guest that this node runs. This part covers the ways to lose it: another owner, a
@@ -187,7 +197,9 @@ impl RunningRole {
     pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
         // A change of the pair raises the generation, which must not be mistaken for a loss of ownership below.
         self.follow_generation(core);
-        let Some(record) = core.owned(self.generation).cloned() else { return self.on_ownership_lost(core, fx) };
+        let Some(record) = core.record_if_owned(self.generation).cloned() else {
+            return self.on_ownership_lost(core, fx);
+        };
         if let Some(reason) = self.resume_error.take()
             && let Some(transition) = self.on_resume_failed(core, fx, &record, reason)
         {
@@ -197,9 +209,9 @@ impl RunningRole {
         let is_protected = record.protecting_pair().is_some();
         // The exiting daemon offered the guest to its secondary, which did not take over in time or was lost. A healthy
         // guest is then kept for the next incarnation instead.
-        let handoff_failed = core.handoff_timed_out || (core.exiting && self.handed_off.is_some() && !is_protected);
-        if handoff_failed && core.keeping && self.resumed && self.is_intact() {
-            return RoleTransition::Switch(VmRole::Keeping(KeptGuestRole::running(self.generation)));
+        let handoff_failed = core.handoff_timed_out || (core.exiting && self.handed_off_at.is_some() && !is_protected);
+        if handoff_failed && core.keeps_guests_on_exit && self.resumed && self.is_intact() {
+            return RoleTransition::Switch(VmRole::KeptGuest(KeptGuestRole::running(self.generation)));
         }
 
         // If the machine has failed or the daemon exits, ask the secondary to take over, and wait a limited time for
@@ -212,14 +224,15 @@ impl RunningRole {
             return RoleTransition::Stay(VmRole::Running(self));
         }
 
-        if self.exit_reason.is_some() && is_protected && core.keeping && core.exiting && !core.hung {
+        if self.exit_reason.is_some() && is_protected && core.keeps_guests_on_exit && core.exiting && !core.hung {
             // Its secondary has the last copy, which a release would throw away. This daemon exits, and the next one
             // waits for the takeover. A hung guest is excepted: it hangs in that copy, too.
-            return core.discard(fx);
+            return core.discard_machine(fx);
         }
-        if self.exit_reason.is_some() && !is_protected && core.has_pending(lockstep_primary::is_paired_command) {
-            // `Paired` is in flight. If it commits, the secondary may continue the guest, so the VM is not released yet
-            // (safety rule 8).
+        if self.exit_reason.is_some() && !is_protected && core.has_pending_proposal(lockstep_primary::is_paired_command)
+        {
+            // `ActivatePair` is in flight. If it commits, the secondary may continue the guest, so the VM is not
+            // released yet (safety rule 8).
             core.close_gate(fx);
             return RoleTransition::Stay(VmRole::Running(self));
         }
@@ -237,12 +250,12 @@ impl RunningRole {
     /// `core.keeping` means that the daemon is exiting and keeps its guests. Here, a guest is kept only once it is
     /// neither migrating nor paired.
     fn step_live_guest(mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor) -> RoleTransition {
-        let is_paused = self.pause == Some(ExpiredLeasePause::Paused);
+        let is_paused = self.lease_pause == Some(ExpiredLeasePause::Paused);
         // A guest that is already paused is kept as it is, unless it was taken over and has not run yet: the next
         // incarnation could not roll the disks back to the epoch.
-        let needs_disk_rollback = self.as_of_epoch && !self.has_run;
-        if core.keeping && is_paused && !needs_disk_rollback && self.is_at_rest(record) {
-            return RoleTransition::Switch(VmRole::Keeping(KeptGuestRole::paused(self.generation)));
+        let needs_disk_rollback = self.resumes_from_epoch && !self.has_run;
+        if core.keeps_guests_on_exit && is_paused && !needs_disk_rollback && self.is_standalone(record) {
+            return RoleTransition::Switch(VmRole::KeptGuest(KeptGuestRole::paused(self.generation)));
         }
         // Nothing below happens while the guest is paused for lack of a lease. A guest that is off needs none.
         if !self.powered_off && self.pause_without_lease(core, fx) {
@@ -250,9 +263,9 @@ impl RunningRole {
         }
 
         // Tell the network where the guest's NICs are, after a move or a pause.
-        if self.resumed && self.announce {
-            self.announce = false;
-            fx.push(VmEffect::Announce);
+        if self.resumed && self.must_announce_nics {
+            self.must_announce_nics = false;
+            fx.push(VmEffect::AnnounceNics);
         }
         self.report_arrival(core, fx, record);
         // Not before the guest runs: after a takeover, `Leased` lets the former primary discard its copy.
@@ -264,8 +277,8 @@ impl RunningRole {
         if self.powered_off {
             return ReleasingRole::enter_powered_off(self.generation, core.power_off_cause(record));
         }
-        if core.keeping && self.resumed && self.is_at_rest(record) {
-            return RoleTransition::Switch(VmRole::Keeping(KeptGuestRole::running(self.generation)));
+        if core.keeps_guests_on_exit && self.resumed && self.is_standalone(record) {
+            return RoleTransition::Switch(VmRole::KeptGuest(KeptGuestRole::running(self.generation)));
         }
         match record.desired {
             // If a secondary takes over when this daemon exits, the guest need not stop.
@@ -280,7 +293,7 @@ impl RunningRole {
         }
 
         // The log has begun a migration, and this node becomes its source once the guest runs.
-        if let VmOwnershipPhase::Moving { op, to, .. } = record.phase
+        if let VmOwnershipPhase::Migrating { op, to, .. } = record.phase
             && self.resumed
             // Output held for a secondary is released before the migration.
             && self.pairing.is_unpaired()
@@ -288,7 +301,7 @@ impl RunningRole {
             let bandwidth = record.migration_options.and_then(|options| options.bandwidth);
             fx.push(VmEffect::Connect { op, to, generation: self.generation, bandwidth });
             let source = MigrationSourceRole::new(op, to, self.generation, record, core.now);
-            return RoleTransition::Switch(VmRole::Source(source));
+            return RoleTransition::Switch(VmRole::MigrationSource(source));
         }
         RoleTransition::Stay(VmRole::Running(self))
     }
@@ -299,15 +312,15 @@ impl RunningRole {
     }
 
     /// True if the guest is neither migrating nor paired, and no output waits for a secondary.
-    fn is_at_rest(&self, record: &VmRecordForActor) -> bool {
+    fn is_standalone(&self, record: &VmRecordForActor) -> bool {
         matches!(record.phase, VmOwnershipPhase::Running { .. }) && record.pair.is_none() && self.pairing.is_unpaired()
     }
 
     /// True while the first resume after a migration has no result. If the guest did not run, its source still has a
     /// complete copy, which a release would throw away (safety rule 17).
     fn may_be_handed_back(&self, record: &VmRecordForActor) -> bool {
-        let is_arriving = self.arrival.is_some() && matches!(record.phase, VmOwnershipPhase::Arriving { .. });
-        is_arriving && !self.resume_done && !self.has_run
+        let is_arriving = self.arrival.is_some() && matches!(record.phase, VmOwnershipPhase::SwitchedOver { .. });
+        is_arriving && !self.resume_answered && !self.has_run
     }
 
     /// The reason why the guest cannot continue on this node, or `None` if it can.
@@ -336,21 +349,21 @@ impl RunningRole {
         reason: String,
     ) -> Option<RoleTransition> {
         // The guest has just migrated here, and has never run on this node.
-        if let VmOwnershipPhase::Arriving { op, .. } = &record.phase
+        if let VmOwnershipPhase::SwitchedOver { op, .. } = &record.phase
             && self.arrival.is_some()
             && !self.has_run
         {
             // The source still has its copy, and nothing newer has run: the VM is handed back after local cleanup.
             core.failed_op = Some((*op, format!("the target could not resume the guest: {reason}")));
-            return Some(core.discard(fx));
+            return Some(core.discard_machine(fx));
         }
 
         // Retrying is for the last copy. A secondary with the same guest takes over instead.
         let has_secondary = self.promoted && record.protecting_pair().is_some();
         if !self.has_run && !has_secondary && self.resume_deadline.is_some_and(|until| core.now < until) {
             // This state makes `pause_without_lease` resume the guest at the `retry` time, after a fresh confirmation.
-            self.pause = Some(ExpiredLeasePause::Paused);
-            self.retry = Some(core.now + core.limits.restart_ms);
+            self.lease_pause = Some(ExpiredLeasePause::Paused);
+            self.retry_at = Some(core.now + core.timeouts.start_backoff_ms);
         } else {
             // The caller treats this like a failed machine: the secondary takes over, or the VM is recorded as stopped.
             self.exit_reason.get_or_insert(reason);
@@ -361,7 +374,7 @@ impl RunningRole {
     /// Hands the guest to its secondary, once. True while the secondary may still report its takeover.
     fn hand_off(&mut self, core: &mut VmCore, fx: &mut Effects, reason: String) -> bool {
         // The secondary continues from its last epoch, so no later output of this guest may leave.
-        let since = *self.handed_off.get_or_insert_with(|| {
+        let since = *self.handed_off_at.get_or_insert_with(|| {
             core.close_gate(fx);
             fx.push(VmEffect::HandOff { reason });
             core.now
@@ -375,7 +388,7 @@ impl RunningRole {
         let may_have_pair = self.resumed || self.has_run || self.promoted;
         if may_have_pair
             && let Some(record) = &core.view.vm
-            && record.owned_by(core.me)
+            && record.is_owned_by(core.me)
             && record.generation > self.generation
         {
             // No other node owned it in between, or this node would have released it: only its pair has changed.
@@ -384,20 +397,21 @@ impl RunningRole {
         }
     }
 
-    /// After an incoming migration, completes its measurements and proposes `Arrived`: the guest runs on its new host.
+    /// After an incoming migration, completes its measurements and proposes `CompleteMigration`: the guest runs on its
+    /// new host.
     fn report_arrival(&mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor) {
         if self.resumed
             && let Some(arrival) = &mut self.arrival
-            && let Some(received) = arrival.received.take()
+            && let Some(received) = arrival.received_at.take()
         {
             // The source measured the pause only up to its last byte.
             let loading_ms = u32::try_from(core.now - received).unwrap_or(u32::MAX);
             arrival.report.pause_ms = arrival.report.pause_ms.saturating_add(loading_ms);
-            arrival.report.total_ms = core.now - arrival.began;
+            arrival.report.total_ms = core.now - arrival.began_at;
         }
 
         // An ordinary migration shows in the phase. One in lockstep stays `Running`, with this node as its successor.
-        let arriving = if let VmOwnershipPhase::Arriving { op, .. } = record.phase {
+        let arriving = if let VmOwnershipPhase::SwitchedOver { op, .. } = record.phase {
             Some(op)
         } else {
             record.promotion_of(core.me)
@@ -408,7 +422,7 @@ impl RunningRole {
                 if self.resumed {
                     // Only once the guest runs: this entry lets the source discard its copy (safety rule 17).
                     let report = arrival.report.clone();
-                    core.propose(fx, VmCommand::Arrived { vm: core.vm, op, expect: self.generation, report });
+                    core.propose(fx, VmCommand::CompleteMigration { vm: core.vm, op, expect: self.generation, report });
                 }
             }
             (Some(op), None) => panic!("{} runs here but arrives by {op}", core.vm),
@@ -425,12 +439,13 @@ impl RunningRole {
             return transition;
         }
 
-        let Some(record) = &core.view.vm else { return core.discard(fx) };
-        let was_taken_over = record.takeover_from(core.me.node).is_some_and(|takeover| takeover.from == core.me);
+        let Some(record) = &core.view.vm else { return core.discard_machine(fx) };
+        let was_taken_over =
+            record.takeover_from(core.me.node).is_some_and(|takeover| takeover.previous_owner == core.me);
         // The copy is a fallback only after a takeover from this very incarnation, and only if its guest was running
         // here and has neither failed nor powered off.
         if !was_taken_over || !self.resumed || !self.is_intact() {
-            return core.discard(fx);
+            return core.discard_machine(fx);
         }
 
         // The takeover has a generation of its own, so the guest last ran here under the one before.
@@ -438,18 +453,18 @@ impl RunningRole {
         core.close_gate(fx);
         fx.push(VmEffect::Disconnect { reason: "the secondary has taken over".into() });
         // A guest that is not certainly paused yet is paused by the next role.
-        let kept = match self.pause {
+        let kept = match self.lease_pause {
             Some(ExpiredLeasePause::Paused) => KeptGuestRole::paused(generation),
             Some(ExpiredLeasePause::Pausing) | None => KeptGuestRole::running(generation),
         };
-        RoleTransition::Switch(VmRole::Keeping(kept))
+        RoleTransition::Switch(VmRole::KeptGuest(kept))
     }
 
     /// The successor that this node proposed has become the owner. This node becomes its secondary if the new pair
     /// names it and its copy is still of use. Returns `None` if the VM was lost in another way.
     fn on_pair_changed(&self, core: &mut VmCore, fx: &mut Effects) -> Option<RoleTransition> {
         // Unless this node has proposed a new pair (`Regroup`), the loss of ownership has another cause.
-        if !self.pairing.may_be_regrouped() {
+        if !self.pairing.may_have_new_pair() {
             return None;
         }
         let record = core.view.vm.as_ref()?;
@@ -460,27 +475,27 @@ impl RunningRole {
         core.close_gate(fx);
         // The paused guest's memory becomes the secondary's copy. That needs a healthy guest that was not given up for
         // a takeover, and a daemon that stays.
-        let can_be_secondary = self.is_intact() && self.handed_off.is_none() && !core.exiting;
+        let can_be_secondary = self.is_intact() && self.handed_off_at.is_none() && !core.exiting;
         if pair.secondary == core.me && can_be_secondary {
             fx.push(VmEffect::Demote { op: pair.op, from, generation });
             return Some(RoleTransition::Switch(VmRole::Secondary(SecondaryRole::demoted(pair.op, core.now))));
         }
         // Tell the other nodes that this departure is planned, so that they do not take it for a failure.
         fx.push(VmEffect::LeavePair);
-        Some(core.discard(fx))
+        Some(core.discard_machine(fx))
     }
 
     /// Pauses a guest without a lease, and resumes it when the log confirms that it still belongs to this node:
     /// restarting a network switch then costs a pause, not a reboot (safety rule 6). Also retries a failed resume.
     /// Returns `true` while the guest is paused, or is being paused.
     fn pause_without_lease(&mut self, core: &mut VmCore, fx: &mut Effects) -> bool {
-        let needs_lease = core.owned(self.generation).is_some_and(VmRecordForActor::needs_lease);
-        match self.pause {
+        let needs_lease = core.record_if_owned(self.generation).is_some_and(VmRecordForActor::needs_lease);
+        match self.lease_pause {
             // The kernel fence expires with the lease. An unfinished copy to a secondary is abandoned for the pause.
             None if self.resumed && core.is_fenced() && needs_lease => {
-                self.pairing.interrupt(fx);
+                self.pairing.abandon_initial_copy(fx);
                 fx.push(VmEffect::Pause);
-                self.pause = Some(ExpiredLeasePause::Pausing);
+                self.lease_pause = Some(ExpiredLeasePause::Pausing);
                 true
             }
             None => false,
@@ -488,24 +503,24 @@ impl RunningRole {
             Some(ExpiredLeasePause::Paused) => {
                 // The pause has closed the gate, so this only updates the core's record of it.
                 core.mark_gate_closed();
-                if core.has_pending(lockstep_primary::is_paired_command) {
+                if core.has_pending_proposal(lockstep_primary::is_paired_command) {
                     // The log is deciding whether a secondary protects it, and under which generation it runs.
                     return true;
                 }
                 // Stay paused if the daemon is exiting, a failed resume is not due for its retry, or the quorum has not
                 // confirmed the ownership yet (safety rule 3).
-                let is_too_early = self.retry.is_some_and(|at| core.now < at);
-                if core.exiting || is_too_early || !core.confirmed(fx) {
+                let is_too_early = self.retry_at.is_some_and(|at| core.now < at);
+                if core.exiting || is_too_early || !core.ensure_confirmed(fx) {
                     return true;
                 }
 
-                self.retry = None;
+                self.retry_at = None;
                 core.resume(fx, self.generation);
-                self.pause = None;
+                self.lease_pause = None;
                 // The resume's result comes as an event. After it, the guest's NICs are announced to the network again.
                 self.resumed = false;
-                self.resume_done = false;
-                self.announce = true;
+                self.resume_answered = false;
+                self.must_announce_nics = true;
                 false
             }
         }

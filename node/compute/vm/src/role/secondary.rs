@@ -30,18 +30,18 @@ pub(crate) struct SecondaryRole {
     op: OpId,
     since: Millis,
     /// The copy came from an earlier pair or standby, and protects the VM even without a connection or a new standby.
-    reused: bool,
+    is_copy_reused: bool,
     /// When it first saw a migration to this node.
     migration_since: Option<Millis>,
-    ready: bool,
+    standby_ready: bool,
     /// The owner has asked for another standby.
-    rebuild: Option<MigrationStandbyDevices>,
+    requested_standby: Option<MigrationStandbyDevices>,
     connected: bool,
     suspicion: Option<Suspicion>,
     loading: bool,
     loaded: bool,
-    marker: TakeoverMarker,
-    failed: Option<String>,
+    takeover_marker: TakeoverMarker,
+    failure: Option<String>,
 }
 
 /// The primary is unresponsive, or hands the VM over.
@@ -55,7 +55,7 @@ struct Suspicion {
 impl Suspicion {
     /// The time from which the primary's kernel lets no frame pass, so that a takeover is safe (safety rule 11).
     fn owner_fenced_at(&self, core: &VmCore) -> Millis {
-        self.acknowledged_at + core.limits.pair_fence_ms
+        self.acknowledged_at + core.timeouts.pair_fence_ms
     }
 }
 
@@ -74,26 +74,26 @@ impl SecondaryRole {
         Self {
             op,
             since,
-            reused: false,
+            is_copy_reused: false,
             migration_since: None,
-            ready: false,
-            rebuild: None,
+            standby_ready: false,
+            requested_standby: None,
             connected: false,
             suspicion: None,
             loading: false,
             loaded: false,
-            marker: TakeoverMarker::Missing,
-            failed: None,
+            takeover_marker: TakeoverMarker::Missing,
+            failure: None,
         }
     }
 
     /// The former owner, whose machine is being replaced by a standby.
     pub(super) fn demoted(op: OpId, since: Millis) -> Self {
-        Self { reused: true, ..Self::new(op, since) }
+        Self { is_copy_reused: true, ..Self::new(op, since) }
     }
 
     pub(crate) fn activity(&self) -> VmRoleActivityKind {
-        match (&self.suspicion, self.connected || self.reused) {
+        match (&self.suspicion, self.connected || self.is_copy_reused) {
             (Some(_), _) => VmRoleActivityKind::TakingOver,
             (None, true) => VmRoleActivityKind::Secondary,
             (None, false) => VmRoleActivityKind::Preparing,
@@ -104,25 +104,25 @@ impl SecondaryRole {
     #[expect(clippy::wildcard_enum_match_arm, reason = "other events do not apply to a secondary")]
     pub(crate) fn handle(&mut self, now: Millis, event: VmEvent) {
         match event {
-            VmEvent::MachineReady => self.ready = true,
+            VmEvent::MachineReady => self.standby_ready = true,
             // A device is being added to or removed from the guest, and the standby must match it (safety rule 27).
-            VmEvent::RebuildRequested(devices) => self.rebuild = Some(devices),
+            VmEvent::StandbyRebuildRequested(devices) => self.requested_standby = Some(devices),
             VmEvent::SourceConnected => self.connected = true,
             VmEvent::MachineFailed(reason) => {
-                self.failed = Some(format!("the secondary could not create a standby: {reason}"))
+                self.failure = Some(format!("the secondary could not create a standby: {reason}"))
             }
-            VmEvent::MachineExited(reason) => self.failed = Some(format!("the secondary's standby exited: {reason}")),
+            VmEvent::MachineExited(reason) => self.failure = Some(format!("the secondary's standby exited: {reason}")),
             VmEvent::LoadFailed(reason) => {
-                self.failed = Some(format!("the secondary could not load the device state: {reason}"))
+                self.failure = Some(format!("the secondary could not load the device state: {reason}"))
             }
-            VmEvent::Loaded => self.loaded = true,
+            VmEvent::DeviceStateLoaded => self.loaded = true,
             // The marker records on this host's disk that the guest may run here after a takeover (safety rule 17).
-            VmEvent::CommittedToRun => self.marker = TakeoverMarker::Written,
-            VmEvent::CommitToRunFailed(_) => self.marker = TakeoverMarker::Unwritable,
-            VmEvent::OwnerLost { reason, last } => {
-                // `last` is the time of the last acknowledgement, from which the wait before a takeover counts. It is
-                // not later than now, whatever the clock of the session says. The first report stands.
-                self.suspicion.get_or_insert(Suspicion { reason, acknowledged_at: last.min(now) });
+            VmEvent::CommittedToRun => self.takeover_marker = TakeoverMarker::Written,
+            VmEvent::CommitToRunFailed(_) => self.takeover_marker = TakeoverMarker::Unwritable,
+            VmEvent::OwnerLost { reason, acknowledged_at } => {
+                // `acknowledged_at` is the time of the last acknowledgement, from which the wait before a takeover
+                // counts. It is not later than now, whatever the clock of the session says. The first report stands.
+                self.suspicion.get_or_insert(Suspicion { reason, acknowledged_at: acknowledged_at.min(now) });
             }
             _ => {}
         }
@@ -138,14 +138,14 @@ impl SecondaryRole {
             return self.become_primary(core, fx, op);
         }
         // This node's takeover is committed. It proposes one only after it has loaded the last epoch.
-        if record.owned_by(me) && self.loaded {
+        if record.is_owned_by(me) && self.loaded {
             return self.finish_takeover(core, fx, &record);
         }
 
         // The pair may have been replaced by one with the same secondary. This updates `self.op` for the checks below.
         self.follow_pair(core, fx, &record);
         let pair = record.pair.as_ref().filter(|pair| pair.op == self.op && pair.secondary == me);
-        let successor = record.waiting_successor().filter(|successor| successor.to == me);
+        let successor = record.pending_successor().filter(|successor| successor.to == me);
         // This time only serves to report the migration's duration.
         if successor.is_some() {
             self.migration_since.get_or_insert(core.now);
@@ -159,13 +159,13 @@ impl SecondaryRole {
         }
 
         self.check_timeouts(core);
-        if let Some(why) = self.failed.take() {
+        if let Some(why) = self.failure.take() {
             // The owner notices, and continues without this node.
             core.failed_op = Some((self.op, why.clone()));
             return self.leave(core, fx, &why);
         }
 
-        let protects = pair.is_some_and(|pair| pair.protects);
+        let protects = pair.is_some_and(|pair| pair.is_protecting);
         match self.suspicion.clone() {
             Some(suspicion) if protects => self.begin_takeover(core, fx, &record, suspicion),
             Some(suspicion) => {
@@ -187,7 +187,7 @@ impl SecondaryRole {
 
     /// The migration `op` has made this node the owner.
     fn become_primary(mut self, core: &mut VmCore, fx: &mut Effects, op: OpId) -> RoleTransition {
-        if let Some(why) = self.failed.take() {
+        if let Some(why) = self.failure.take() {
             core.failed_op = Some((op, why.clone()));
             return self.leave(core, fx, &why);
         }
@@ -200,30 +200,30 @@ impl SecondaryRole {
         }
         // `from_epoch` tells the new role not to load again, and whether that load has finished.
         let successor = PromotedSuccessorRole::new(op, self.migration_since.unwrap_or(core.now), from_epoch);
-        RoleTransition::Switch(VmRole::Successor(successor))
+        RoleTransition::Switch(VmRole::PromotedSuccessor(successor))
     }
 
     /// Replaces the standby with one that has the same memory and the devices that the primary asks for (safety rule
     /// 27). The request waits while a standby is still being created.
     fn rebuild_standby_if_asked(&mut self, fx: &mut Effects) {
-        if self.ready
-            && let Some(devices) = self.rebuild.take()
+        if self.standby_ready
+            && let Some(devices) = self.requested_standby.take()
         {
-            self.ready = false;
+            self.standby_ready = false;
             // The copy still protects the VM, so the timeout for setting up a new secondary must not discard it.
-            self.reused = true;
+            self.is_copy_reused = true;
             fx.push(VmEffect::RebuildStandby(devices));
         }
     }
 
     /// Loads the last epoch, and proposes the takeover once the primary is certainly fenced.
     fn begin_takeover(&mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor, suspicion: Suspicion) {
-        if !self.loading && self.ready {
+        if !self.loading && self.standby_ready {
             self.loading = true;
             // Stop accepting epochs first, because a later acknowledgement would release output that the loaded guest
             // does not remember.
-            fx.push(VmEffect::CloseCopy);
-            fx.push(VmEffect::Load);
+            fx.push(VmEffect::StopAcceptingEpochs);
+            fx.push(VmEffect::LoadDeviceState);
         }
 
         // The primary may be alive, and its kernel lets frames pass for a short time after each acknowledgement (safety
@@ -244,21 +244,21 @@ impl SecondaryRole {
     fn finish_takeover(mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor) -> RoleTransition {
         // While the log lists the takeover, the former primary keeps its copy, and can resume it if this one fails.
         let former_owner_waits = record.takeover.is_some_and(|takeover| takeover.op == self.op);
-        if former_owner_waits && let Some(why) = self.failed.take() {
+        if former_owner_waits && let Some(why) = self.failure.take() {
             core.failed_op = Some((self.op, why.clone()));
             return self.leave(core, fx, &why);
         }
         // The guest resumes only after the quorum has recently confirmed the ownership (safety rule 3).
-        if !core.confirmed(fx) {
+        if !core.ensure_confirmed(fx) {
             return RoleTransition::Stay(VmRole::Secondary(self));
         }
 
         // The marker records on this host's disk that the guest may have run here. Without it, the next incarnation
         // would report the takeover as failed, and the former primary would resume an older guest (safety rule 17).
-        if former_owner_waits && self.marker != TakeoverMarker::Written {
-            match self.marker {
+        if former_owner_waits && self.takeover_marker != TakeoverMarker::Written {
+            match self.takeover_marker {
                 TakeoverMarker::Missing => {
-                    self.marker = TakeoverMarker::Requested;
+                    self.takeover_marker = TakeoverMarker::Requested;
                     fx.push(VmEffect::CommitToTakeOver { op: self.op });
                 }
                 // The disk failed, so the log stands in for the marker: `Leased` ends the takeover there. The former
@@ -273,7 +273,7 @@ impl SecondaryRole {
         fx.push(VmEffect::Disconnect { reason: "the secondary has taken over".into() });
         // From here on no other copy can resume, so a failed resume is retried until this time: the disks may not be
         // ready yet.
-        let deadline = core.now + 2 * core.limits.take_over_ms;
+        let deadline = core.now + 2 * core.timeouts.take_over_ms;
         RoleTransition::Switch(VmRole::Running(RunningRole::taken_over(record.generation, deadline)))
     }
 
@@ -291,13 +291,13 @@ impl SecondaryRole {
         // first.
         if !self.loading {
             // Start afresh with the new pair's owner: suspicion of the old one and its request for another standby no
-            // longer apply. `reused` marks the copy as complete, so this node takes over if that owner does not
+            // longer apply. `is_copy_reused` marks the copy as complete, so this node takes over if that owner does not
             // connect.
             self.since = core.now;
-            self.reused = true;
+            self.is_copy_reused = true;
             self.connected = false;
             self.suspicion = None;
-            self.rebuild = None;
+            self.requested_standby = None;
             fx.push(VmEffect::AdmitContinuedPair { op: pair.op, from, generation: record.generation });
         }
     }
@@ -312,8 +312,9 @@ impl SecondaryRole {
         }
         // A new secondary has no copy yet, so it can only give up.
         if self.setup_deadline(core).is_some_and(|due| core.now >= due) {
-            let late = if self.ready { "the owner did not connect" } else { "the secondary's standby was not ready" };
-            self.failed.get_or_insert_with(|| format!("{late} in time"));
+            let late =
+                if self.standby_ready { "the owner did not connect" } else { "the secondary's standby was not ready" };
+            self.failure.get_or_insert_with(|| format!("{late} in time"));
         }
     }
 
@@ -323,26 +324,26 @@ impl SecondaryRole {
         // idle role can then hand the VM back.
         core.failed_takeover = Some(self.op);
         fx.push(VmEffect::Disconnect { reason: why.into() });
-        core.discard(fx)
+        core.discard_machine(fx)
     }
 
     fn setup_deadline(&self, core: &VmCore) -> Option<Millis> {
         // A reused copy may be the last one. Its standby becomes ready or fails by itself.
-        if self.reused || (self.ready && self.connected) {
+        if self.is_copy_reused || (self.standby_ready && self.connected) {
             return None;
         }
-        Some(self.since + core.limits.connect_ms)
+        Some(self.since + core.timeouts.connect_ms)
     }
 
     /// The time by which the owner of a new pair has to connect.
     fn owner_deadline(&self, core: &VmCore) -> Option<Millis> {
-        let awaits_new_owner = self.reused && !self.connected && self.suspicion.is_none();
-        awaits_new_owner.then_some(self.since + core.limits.pair_connect_ms)
+        let awaits_new_owner = self.is_copy_reused && !self.connected && self.suspicion.is_none();
+        awaits_new_owner.then_some(self.since + core.timeouts.pair_connect_ms)
     }
 
     pub(crate) fn deadline(&self, core: &VmCore) -> Option<Millis> {
         let fence = self.suspicion.as_ref().map(|suspicion| suspicion.owner_fenced_at(core));
-        let setup = if self.failed.is_none() { self.setup_deadline(core) } else { None };
+        let setup = if self.failure.is_none() { self.setup_deadline(core) } else { None };
         [fence, self.owner_deadline(core), setup].into_iter().flatten().filter(|at| core.now < *at).min()
     }
 }

@@ -20,28 +20,28 @@ pub(crate) struct StartingRole {
     generation: Generation,
     /// True if the previous incarnation kept the guest.
     restoring: bool,
-    ready: bool,
-    failed: Option<String>,
+    machine_ready: bool,
+    failure: Option<String>,
     /// True if the kept guest still exists.
     can_retry: bool,
 }
 
 impl StartingRole {
     pub(crate) fn new(generation: Generation, restoring: bool) -> Self {
-        Self { generation, restoring, ready: false, failed: None, can_retry: false }
+        Self { generation, restoring, machine_ready: false, failure: None, can_retry: false }
     }
 
     /// Records the result of creating the machine, for a boot or for a kept guest (`restoring`).
     #[expect(clippy::wildcard_enum_match_arm, reason = "other events do not apply to a start")]
     pub(crate) fn handle(&mut self, event: VmEvent) {
         match event {
-            VmEvent::MachineReady => self.ready = true,
+            VmEvent::MachineReady => self.machine_ready = true,
             VmEvent::MachineFailed(reason) => {
-                self.failed = Some(reason);
+                self.failure = Some(reason);
                 // The kept guest's saved state still exists, so a new machine can try to restore it.
                 self.can_retry = self.restoring;
             }
-            VmEvent::KeptGuestLost(reason) | VmEvent::MachineExited(reason) => self.failed = Some(reason),
+            VmEvent::KeptGuestLost(reason) | VmEvent::MachineExited(reason) => self.failure = Some(reason),
             _ => {}
         }
     }
@@ -49,14 +49,14 @@ impl StartingRole {
     /// Lets the guest run once its machine is ready, unless the start has failed or is no longer wanted.
     pub(crate) fn step(self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
         // The VM was deleted or has changed owner while its machine was being created.
-        let Some(record) = core.owned(self.generation) else { return core.discard(fx) };
+        let Some(record) = core.record_if_owned(self.generation) else { return core.discard_machine(fx) };
         if self.can_retry && core.restore_attempts < RESTORE_ATTEMPTS_MAX {
             // Restoring the kept guest failed. Some resource may not be available yet, if more than this daemon has
             // restarted. Only the machine is discarded: the idle role tries again after a delay.
             core.restore_attempts += 1;
-            return core.discard(fx);
+            return core.discard_machine(fx);
         }
-        if let Some(reason) = self.failed {
+        if let Some(reason) = self.failure {
             return ReleasingRole::enter(self.generation, VmStopCause::StartFailed(reason));
         }
 
@@ -71,12 +71,12 @@ impl StartingRole {
         }
 
         // Creating the machine may have taken longer than the claim's confirmation lasts (safety rule 3).
-        if self.ready && core.confirmed(fx) {
+        if self.machine_ready && core.ensure_confirmed(fx) {
             core.resume(fx, self.generation);
             // A reboot would lose a kept guest's memory, so its resume is retried for a while if its disks are not
             // ready.
             let running = if self.restoring {
-                RunningRole::restored(self.generation, core.now + core.limits.kept_guest_ms)
+                RunningRole::restored(self.generation, core.now + core.timeouts.kept_guest_ms)
             } else {
                 RunningRole::started(self.generation)
             };

@@ -4,8 +4,8 @@ use super::*;
 
 pub const LOSS_REASON: &str = "no answer for 300 ms";
 
-pub fn pair(secondary: Owner, protects: bool) -> Option<LockstepPair> {
-    Some(LockstepPair { op: OP, secondary, protects, since: 0 })
+pub fn pair(secondary: Owner, is_protecting: bool) -> Option<LockstepPair> {
+    Some(LockstepPair { op: OP, secondary, is_protecting, since: 0 })
 }
 
 pub fn session_lost() -> VmEvent {
@@ -13,7 +13,7 @@ pub fn session_lost() -> VmEvent {
 }
 
 pub fn owner_lost(rig: &VmCoreTestRig) -> VmEvent {
-    VmEvent::OwnerLost { reason: LOSS_REASON.into(), last: rig.now }
+    VmEvent::OwnerLost { reason: LOSS_REASON.into(), acknowledged_at: rig.now }
 }
 
 pub fn ends_pair(fx: &Effects) -> bool {
@@ -28,10 +28,10 @@ pub fn takes_over(fx: &Effects) -> bool {
 pub fn copying() -> VmCoreTestRig {
     let mut rig = VmCoreTestRig::with_running_guest();
     rig.record.protection = Protection::Lockstep;
-    rig.record.leased = true;
+    rig.record.committed_to_lease = true;
     rig.record.pair = pair(OTHER, false);
     let fx = rig.publish();
-    assert_eq!(fx, [VmEffect::Pair { op: OP, to: OTHER, generation: Generation(5) }]);
+    assert_eq!(fx, [VmEffect::CopyToSecondary { op: OP, to: OTHER, generation: Generation(5) }]);
     rig
 }
 
@@ -40,18 +40,18 @@ pub fn protected() -> VmCoreTestRig {
     let mut rig = copying();
     let fx = rig.send(VmEvent::PairCopied);
     let fx = rig.reply(&fx, owned(6));
-    assert_eq!(fx, [VmEffect::Protected { generation: Generation(6) }]);
+    assert_eq!(fx, [VmEffect::BeginProtection { generation: Generation(6) }]);
     rig.record.generation = Generation(6);
     rig.record.pair = pair(OTHER, true);
     assert!(rig.publish().is_empty());
-    assert_eq!((rig.core.activity(), rig.core.gate()), (VmRoleActivityKind::Running, Some(Generation(6))));
+    assert_eq!((rig.core.activity(), rig.core.gate_open_for()), (VmRoleActivityKind::Running, Some(Generation(6))));
     rig
 }
 
 /// The same, while its daemon exits and keeps its guests.
 pub fn exiting() -> VmCoreTestRig {
     let mut rig = protected();
-    rig.send(VmEvent::Keep);
+    rig.send(VmEvent::KeepRequested);
     rig.send(VmEvent::DaemonExiting);
     rig
 }
@@ -60,7 +60,7 @@ pub fn exiting() -> VmCoreTestRig {
 pub fn secondary_loaded() -> VmCoreTestRig {
     let mut rig = secondary_with_copy();
     rig.send(owner_lost(&rig));
-    rig.send(VmEvent::Loaded);
+    rig.send(VmEvent::DeviceStateLoaded);
     rig
 }
 
@@ -77,6 +77,6 @@ pub fn secondary_with_copy() -> VmCoreTestRig {
     rig.send(VmEvent::SourceConnected);
     rig.record.pair = pair(ME, true);
     assert!(rig.commit(6, running(OTHER)).is_empty());
-    assert_eq!((rig.core.activity(), rig.core.gate()), (VmRoleActivityKind::Secondary, None));
+    assert_eq!((rig.core.activity(), rig.core.gate_open_for()), (VmRoleActivityKind::Secondary, None));
     rig
 }

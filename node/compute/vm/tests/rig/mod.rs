@@ -27,16 +27,16 @@ pub const NEXT_OP: OpId = OpId([10; 16]);
 pub const STOPPED: VmOwnershipPhase = VmOwnershipPhase::Stopped { cause: VmStopCause::Operator };
 pub const LIMITS: VmTimeouts = VmTimeouts { confirmation_ttl_ms: 2_000, ..VmTimeouts::DEFAULT };
 pub const OPTIONS: MigrationOptions =
-    MigrationOptions { blackout_ms_max: 300, bandwidth: None, throttle: false, warm: false };
+    MigrationOptions { blackout_ms_max: 300, bandwidth: None, may_throttle: false, pause_throughout: false };
 /// Longer than the pause after a refusal.
 pub const A_SECOND: u64 = 1_000;
 
 pub fn migrating_out(op: OpId) -> VmOwnershipPhase {
-    VmOwnershipPhase::Moving { op, from: ME, to: OTHER }
+    VmOwnershipPhase::Migrating { op, from: ME, to: OTHER }
 }
 
 pub fn migrating_in(op: OpId) -> VmOwnershipPhase {
-    VmOwnershipPhase::Moving { op, from: OTHER, to: ME }
+    VmOwnershipPhase::Migrating { op, from: OTHER, to: ME }
 }
 
 pub fn running(owner: Owner) -> VmOwnershipPhase {
@@ -61,7 +61,10 @@ impl VmCoreTestRig {
     }
 
     pub fn with_kept_guest(generation: u64) -> Self {
-        Self::with_inherited(PreviousDaemonLeftovers { kept_guest: Some(Generation(generation)), ..Default::default() })
+        Self::with_inherited(PreviousDaemonLeftovers {
+            kept_generation: Some(Generation(generation)),
+            ..Default::default()
+        })
     }
 
     /// Starts with this state from an earlier incarnation.
@@ -74,20 +77,20 @@ impl VmCoreTestRig {
             home: ME.node,
             autostart: true,
             failed_starts: 0,
-            ready: true,
-            cancel: false,
+            may_start: true,
+            cancel_requested: false,
             migration_options: Some(OPTIONS),
             protection: Protection::None,
             pair: None,
             successor: None,
             unwanted_pair: None,
             migration_pending: false,
-            leases: true,
-            leases_in_migrations: true,
-            leased: false,
+            leases_supported: true,
+            migration_leases_supported: true,
+            committed_to_lease: false,
             yields_to_priority: false,
             takeover: None,
-            may_resign: true,
+            secondary_may_end_pair: true,
             owner_incarnation: None,
         };
         Self { core: VmCore::new(ME, VM, LIMITS, inherited), record, now: 10_000, index: 100 }
@@ -107,7 +110,7 @@ impl VmCoreTestRig {
         rig.send(VmEvent::MachineReady);
         rig.send(VmEvent::Resumed);
         rig.commit(5, running(ME));
-        assert_eq!((rig.core.activity(), rig.core.gate()), (VmRoleActivityKind::Running, Some(Generation(5))));
+        assert_eq!((rig.core.activity(), rig.core.gate_open_for()), (VmRoleActivityKind::Running, Some(Generation(5))));
         rig
     }
 
@@ -143,7 +146,7 @@ impl VmCoreTestRig {
     pub fn confirm(&mut self, fx: &Effects, took_ms: u32) -> Effects {
         let ticket = read_ticket(fx).expect("a read");
         let began = self.now.saturating_sub(u64::from(took_ms));
-        self.send(VmEvent::Confirmed { ticket, began, took_ms })
+        self.send(VmEvent::ViewConfirmed { ticket, began, took_ms })
     }
 
     /// Time passes.
@@ -154,7 +157,7 @@ impl VmCoreTestRig {
 }
 
 pub fn read_ticket(fx: &Effects) -> Option<VmEffectTicket> {
-    fx.iter().find_map(|effect| if let VmEffect::Confirm { ticket } = effect { Some(*ticket) } else { None })
+    fx.iter().find_map(|effect| if let VmEffect::ConfirmView { ticket } = effect { Some(*ticket) } else { None })
 }
 
 pub fn proposal(fx: &Effects) -> Option<(VmEffectTicket, &VmCommand)> {
@@ -182,7 +185,7 @@ pub fn releases_because(fx: &Effects, expected: &VmStopCause) -> bool {
 }
 
 pub fn aborts_because(fx: &Effects, text: &str) -> bool {
-    matches!(proposed(fx), Some(VmCommand::AbortMove { op, reason, .. }) if *op == OP && reason.contains(text))
+    matches!(proposed(fx), Some(VmCommand::AbortMigration { op, reason, .. }) if *op == OP && reason.contains(text))
 }
 
 #[track_caller]
@@ -213,9 +216,9 @@ pub fn received(at: u64) -> VmEvent {
 }
 
 pub fn too_late() -> ApplyOutcome {
-    ApplyOutcome::Refused(Refusal::Ended(OP))
+    ApplyOutcome::Refused(Refusal::OperationEnded(OP))
 }
 
 pub fn owned(generation: u64) -> ApplyOutcome {
-    ApplyOutcome::Owned(Generation(generation))
+    ApplyOutcome::NewGeneration(Generation(generation))
 }

@@ -20,16 +20,16 @@ pub(crate) const NAMES_MAX: usize = 32;
 /// The CA certificate. The first call commits it.
 pub(crate) async fn certificate(service: &CaKeyService) -> Result<Vec<u8>, ApiError> {
     // `authority` is the certificate of the CA for HTTPS. Only a node with the cluster's CA key can produce it.
-    if service.cluster.applied().access.authority.is_empty() {
+    if service.cluster.applied().access.ca_certificate.is_empty() {
         let certificate = query_key_holders(service, || ask::HttpsCaCertificate).await.map_err(|error| {
             ApiError::new(ErrorCode::NodeUnreachable, error.to_string())
                 .hint("start a node that has it; `pollux cluster share-key` copies it to another one")
         })?;
-        service.cluster.propose_for_index(AccessCommand::OfferAuthority { certificate }.into()).await?;
+        service.cluster.propose_for_index(AccessCommand::OfferCaCertificate { certificate }.into()).await?;
     }
 
     // Another node may have offered one first, so the log's certificate counts.
-    let certificate = service.cluster.applied().access.authority.clone();
+    let certificate = service.cluster.applied().access.ca_certificate.clone();
     if certificate.is_empty() {
         let error = ApiError::new(ErrorCode::DaemonNotReady, "this node is behind the cluster's log");
         return Err(error.hint("try again in a moment"));
@@ -40,7 +40,7 @@ pub(crate) async fn certificate(service: &CaKeyService) -> Result<Vec<u8>, ApiEr
 /// The certificates of removed nodes.
 pub(crate) fn revocations(cluster: &ClusterHandle) -> RevokedNodeCertificates {
     let mut list = RevokedNodeCertificates::default();
-    for node in cluster.applied().removed.values() {
+    for node in cluster.applied().removed_nodes.values() {
         // The log has the time of the removal in milliseconds, and the list in seconds.
         list.add(node.name.clone(), node.at / 1_000);
     }
@@ -59,7 +59,7 @@ async fn query_key_holders<Q: RpcMethod<Response = Result<Vec<u8>, RemoteError>>
 ) -> Result<Vec<u8>, ClusterCaKeyError> {
     let state = service.cluster.applied();
     let mut error = ClusterCaKeyError::Unreachable;
-    for holder in state.nodes.values().filter(|node| node.authority) {
+    for holder in state.nodes.values().filter(|node| node.holds_ca_key) {
         match service.peers.query(holder.id, request()).await {
             Some(Ok(response)) => return Ok(response),
             Some(Err(source)) => error = ClusterCaKeyError::Refused { node: holder.name.clone(), source },

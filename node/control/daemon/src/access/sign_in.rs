@@ -12,7 +12,7 @@ use crate::{cluster_handle::READ_MS_MAX, services::AccessService};
 
 impl SignIn for AccessService {
     fn user_by_key(&self, key: &[u8; 32]) -> Option<UserView> {
-        self.cluster.applied().access.users.iter().find(|(_, user)| user.key == *key).map(super::users::view)
+        self.cluster.applied().access.users.iter().find(|(_, user)| user.key_hash == *key).map(super::users::view)
     }
 
     fn vm_id(&self, name: &str) -> Option<u64> {
@@ -28,7 +28,7 @@ impl SignIn for AccessService {
     fn key_of_session(&self, cookie: &[u8; 32]) -> Option<[u8; 32]> {
         let state = self.cluster.applied();
         let session = state.access.sessions.get(cookie)?;
-        if self.cluster.wall.now() < session.expires { Some(session.key) } else { None }
+        if self.cluster.wall.now() < session.expires_at { Some(session.key_hash) } else { None }
     }
 
     fn begin_session(

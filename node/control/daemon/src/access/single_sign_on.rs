@@ -149,7 +149,7 @@ impl AccessService {
     /// Ends the sessions of a user whom the provider no longer puts into any group with a role.
     async fn sign_out(&self, subject: &str) {
         let state = self.cluster.applied();
-        let is_theirs = |(_, user): &(&String, &User)| user.subject.as_deref() == Some(subject);
+        let is_theirs = |(_, user): &(&String, &User)| user.provider_subject.as_deref() == Some(subject);
         for (name, _) in state.access.users.iter().filter(is_theirs) {
             if let Err(error) = self.change_sessions(AccessCommand::RemoveUser { name: name.clone() }).await {
                 tracing::warn!(user = name, %error, "cannot end the sessions of a user who has lost their role");

@@ -52,10 +52,10 @@ pub(super) fn view((name, user): (&String, &User)) -> UserView {
     UserView {
         name: name.clone(),
         role: role_view(user.role),
-        key_since: user.since,
+        key_since: user.key_issued_at,
         tags: user.scope.tags.clone(),
         networks: network_views(&user.scope),
-        single_sign_on: user.subject.is_some(),
+        single_sign_on: user.provider_subject.is_some(),
     }
 }
 
@@ -70,7 +70,7 @@ impl Users for AccessService {
         let mut ports = join_all(state.hosts().map(|node| self.https_endpoint(&state, node))).await;
         ports.sort_by(|one, other| one.node.cmp(&other.node));
         // The certificate is empty until the cluster first needs it.
-        let authority = Some(&state.access.authority[..]).filter(|certificate| !certificate.is_empty());
+        let authority = Some(&state.access.ca_certificate[..]).filter(|certificate| !certificate.is_empty());
         let certificate = authority.map(pollux_auth::pem);
         let fingerprint = authority.map(pollux_auth::fingerprint);
         Ok(RemoteAccessView { caller: caller::current(), certificate, fingerprint, ports })

@@ -11,7 +11,9 @@ use pollux_disk::nbd::{self, NbdServeOptions};
 use pollux_http::{Backups, blocking, caller::inherit_caller, console::Duplex};
 use pollux_state::{
     ApplyOutcome, BackupCommand, ClusterState, Refusal,
-    backup::{BackupRepository, BackupTask, BackupTaskId, BackupTaskTerm, BackupWork, ProofSettings, RepositoryId},
+    backup::{
+        BackupRepository, BackupTask, BackupTaskId, BackupTaskTerm, BackupWork, RepositoryId, RestoreTestSettings,
+    },
     feature_level::BACKUP_INVENTORY_SINCE,
     id::VmId,
 };
@@ -42,7 +44,7 @@ impl Backups for BackupService {
                 .vm(request.vm));
         }
 
-        let work = BackupWork::Backup { full: request.full, proof: request.prove.map(proof) };
+        let work = BackupWork::Backup { full: request.full, restore_test: request.prove.map(proof) };
         self.queue_task(repository, Some(vm.id), work).await
     }
 
@@ -109,7 +111,7 @@ impl Backups for BackupService {
 
         // The task is listed under the VM that was backed up, if that still exists.
         let vm = self.cluster.applied().vms.values().find(|vm| vm_identity(vm) == info.vm_identity).map(|vm| vm.id);
-        self.queue_task(repository.id, vm, BackupWork::Prove { backup: info.id, proof: proof(request) }).await
+        self.queue_task(repository.id, vm, BackupWork::RestoreTest { backup: info.id, settings: proof(request) }).await
     }
 
     async fn backup_tasks(&self) -> Result<Vec<BackupTaskView>, ApiError> {
@@ -273,8 +275,8 @@ pub(crate) async fn serve_disk(
     Ok(Box::new(client))
 }
 
-pub(super) fn proof(ProveBackup { check, timeout_ms }: ProveBackup) -> ProofSettings {
-    ProofSettings {
+pub(super) fn proof(ProveBackup { check, timeout_ms }: ProveBackup) -> RestoreTestSettings {
+    RestoreTestSettings {
         check: check.filter(|command| !command.trim().is_empty()),
         timeout_ms: timeout_ms.unwrap_or(PROOF_TIMEOUT_MS_DEFAULT),
     }

@@ -47,12 +47,13 @@ const PAUSE_MAX: Duration = Duration::from_secs(3);
 
 /// Tells a VM from all others in any cluster, also after it was renamed.
 pub(super) fn vm_identity(vm: &Vm) -> String {
-    format!("{}-{}", vm.id.0, vm.created)
+    format!("{}-{}", vm.id.0, vm.created_at)
 }
 
 /// The backups that are being restored or tested.
 pub(super) fn backups_in_use(state: &ClusterState) -> Vec<u64> {
-    let tested = |task: &BackupTask| if let BackupWork::Prove { backup, .. } = task.work { Some(backup) } else { None };
+    let tested =
+        |task: &BackupTask| if let BackupWork::RestoreTest { backup, .. } = task.work { Some(backup) } else { None };
     let restored = state.restoring_volumes().map(|(_, restore)| restore.backup);
     restored.chain(state.backups.tasks.find(BackupTaskTerm::Active).filter_map(tested)).collect()
 }
@@ -254,8 +255,8 @@ impl BackupPass<'_> {
         for (((disk, handle), needed), scratch) in self.disks.iter().zip(handles).zip(plan.needed).zip(scratch_files) {
             // Besides the changed blocks, the backup reads those that the repository needs, and those that it audits.
             let audit = self.audit(disk, plan.base.as_ref(), time);
-            let mut also = needed.clone();
-            also.union(&audit);
+            let mut extra_chunks = needed.clone();
+            extra_chunks.union(&audit);
 
             let bitmap_of = |backup| change_id(self.repository.id, backup, &disk.name);
             let request = PointInTimeRequest {
@@ -264,7 +265,7 @@ impl BackupPass<'_> {
                 // The volume drops its bitmaps for repositories that no longer exist.
                 targets: repositories.clone(),
                 unit_bytes: CHUNK_BYTES,
-                also,
+                extra_chunks,
             };
             let Some(view) = handle.point_in_time(request, scratch).await else {
                 return Err(interrupted("the VM has stopped or moved"));

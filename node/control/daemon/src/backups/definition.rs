@@ -52,7 +52,7 @@ pub(super) fn files(state: &ClusterState, vm: &Vm) -> Result<BackupFiles, ApiErr
 
     let pools_of = |volume: &Volume| {
         // The target of a storage migration is left out, or a restore would create one replica too many.
-        let staying = volume.replicas.keys().filter(|id| volume.moving.is_none_or(|moving| moving.to != **id));
+        let staying = volume.replicas.keys().filter(|id| volume.migration.is_none_or(|moving| moving.to != **id));
         (volume.name.clone(), staying.map(|id| state.replica_location(volume, *id)).collect())
     };
     let port = |slot: usize| u8::try_from(slot).unwrap_or(u8::MAX);

@@ -83,8 +83,11 @@ impl Inventory<'_> {
             let repository = self.repository.id;
             // The log refuses this if a backup has left the inventory since the listing. Otherwise a deleted backup
             // could be recorded again.
-            let adopt =
-                BackupCommand::AdoptBackups { repository, expect: differences.version, backups: backups.into() };
+            let adopt = BackupCommand::AdoptBackups {
+                repository,
+                expected_version: differences.version,
+                backups: backups.into(),
+            };
             if let Err(error) = self.service.cluster.propose(adopt.into()).await {
                 tracing::info!(repository = self.repository.name, %error, "cannot record the repository's backups yet");
                 return;

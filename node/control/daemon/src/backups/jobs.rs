@@ -96,9 +96,9 @@ fn new_settings(state: &ClusterState, given: SetBackupJob) -> Result<BackupJobSe
         repository: destination(state, given.repository.as_deref())?,
         vms: VmSelection::Only(BTreeSet::new()),
         schedule: String::new(),
-        zone: "UTC".into(),
-        keep: KEEP_DEFAULT.into(),
-        proof: None,
+        time_zone: "UTC".into(),
+        retention: KEEP_DEFAULT.into(),
+        restore_test: None,
         paused: false,
         overdue_after_ms: OVERDUE_AFTER_MS_DEFAULT,
         protects_backups: false,
@@ -113,9 +113,9 @@ fn changed(state: &ClusterState, old: BackupJobSettings, change: SetBackupJob) -
         |what: &str, error: &dyn std::fmt::Display| ApiError::invalid(format!("the job's {what} is invalid: {error}"));
     let schedule: Schedule =
         change.schedule.unwrap_or(old.schedule).parse().map_err(|error| invalid("schedule", &error))?;
-    let zone = time_zone(&change.zone.unwrap_or(old.zone)).map_err(|error| invalid("time zone", &error))?;
+    let zone = time_zone(&change.zone.unwrap_or(old.time_zone)).map_err(|error| invalid("time zone", &error))?;
     let keep: RetentionPolicy =
-        change.keep.unwrap_or(old.keep).parse().map_err(|error| invalid("retention policy", &error))?;
+        change.keep.unwrap_or(old.retention).parse().map_err(|error| invalid("retention policy", &error))?;
     let repository = match change.repository {
         Some(name) => destination(state, Some(&name))?,
         None => old.repository,
@@ -127,9 +127,9 @@ fn changed(state: &ClusterState, old: BackupJobSettings, change: SetBackupJob) -
 
     // A check or a timeout turns restore tests on, unless the request says otherwise.
     let has_details = change.check.as_ref().is_some_and(|check| !check.is_empty()) || change.prove_timeout_ms.is_some();
-    let restore_test = if change.prove.unwrap_or(old.proof.is_some() || has_details) {
-        let timeout_ms = change.prove_timeout_ms.or(old.proof.as_ref().map(|proof| proof.timeout_ms));
-        let check = change.check.or(old.proof.and_then(|proof| proof.check));
+    let restore_test = if change.prove.unwrap_or(old.restore_test.is_some() || has_details) {
+        let timeout_ms = change.prove_timeout_ms.or(old.restore_test.as_ref().map(|proof| proof.timeout_ms));
+        let check = change.check.or(old.restore_test.and_then(|proof| proof.check));
         Some(proof(ProveBackup { check, timeout_ms }))
     } else {
         None
@@ -139,9 +139,9 @@ fn changed(state: &ClusterState, old: BackupJobSettings, change: SetBackupJob) -
         repository,
         vms,
         schedule: schedule.to_string(),
-        zone: zone.iana_name().unwrap_or("UTC").into(),
-        keep: keep.to_string(),
-        proof: restore_test,
+        time_zone: zone.iana_name().unwrap_or("UTC").into(),
+        retention: keep.to_string(),
+        restore_test,
         paused: change.paused.unwrap_or(old.paused),
         overdue_after_ms: change.overdue_after_ms.unwrap_or(old.overdue_after_ms),
         protects_backups: change.protect_backups.unwrap_or(old.protects_backups),
@@ -174,7 +174,7 @@ fn view(state: &ClusterState, status: &JobStatus<'_>, now: UnixMs) -> BackupJobV
         failed: vms_of(&status.failed),
         overdue: vms_of(&status.overdue),
         // The log accepts only runs after the last one, even if this node's clock is behind that.
-        ..settings_view(state, job.name, job.settings, now.max(job.last_due))
+        ..settings_view(state, job.name, job.settings, now.max(job.last_due_at))
     }
 }
 
@@ -184,9 +184,9 @@ fn settings_view(state: &ClusterState, name: String, settings: BackupJobSettings
         repository,
         vms,
         schedule,
-        zone,
-        keep,
-        proof,
+        time_zone: zone,
+        retention: keep,
+        restore_test,
         paused,
         overdue_after_ms,
         protects_backups,
@@ -203,7 +203,8 @@ fn settings_view(state: &ClusterState, name: String, settings: BackupJobSettings
         schedule,
         zone,
         keep,
-        prove: proof.map(|proof| ProveBackup { check: proof.check, timeout_ms: Some(proof.timeout_ms) }),
+        prove: restore_test
+            .map(|restore_test| ProveBackup { check: restore_test.check, timeout_ms: Some(restore_test.timeout_ms) }),
         paused,
         overdue_after_ms,
         protect_backups: protects_backups,

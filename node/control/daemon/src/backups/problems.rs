@@ -35,7 +35,7 @@ impl<'a> JobStatus<'a> {
         for task in state.backups.tasks.values() {
             let Some(status) = task.job.and_then(|job| all.get_mut(&job)) else { continue };
             let is_pending = task.ended.is_none();
-            let is_late = now.saturating_sub(task.queued) > status.job.settings.overdue_after_ms;
+            let is_late = now.saturating_sub(task.queued_at) > status.job.settings.overdue_after_ms;
 
             status.last_success = status.last_success.max(task.report().map(|report| report.time));
             if is_pending {
@@ -102,7 +102,7 @@ impl<'a> JobStatus<'a> {
     fn wrong_clock_problem(&self, state: &ClusterState, now: UnixMs) -> Option<Problem> {
         // From this level on, the leader sets such a schedule back by itself. A paused job is not meant to run.
         let leader_rewinds_schedules = state.level >= BACKUP_INVENTORY_SINCE;
-        let is_in_future = self.job.last_due > now.saturating_add(CLOCK_LEAD_MS_MAX);
+        let is_in_future = self.job.last_due_at > now.saturating_add(CLOCK_LEAD_MS_MAX);
         if leader_rewinds_schedules || self.job.settings.paused || !is_in_future {
             return None;
         }
@@ -130,7 +130,7 @@ pub(crate) fn problems(state: &ClusterState, now: UnixMs) -> Vec<Problem> {
     }
 
     // A restore test reports its own failure.
-    for (volume, restore) in state.restoring_volumes().filter(|(_, restore)| restore.test.is_none()) {
+    for (volume, restore) in state.restoring_volumes().filter(|(_, restore)| restore.restore_test.is_none()) {
         let Some(reason) = &restore.failure else { continue };
         let todo =
             "fix the cause, and it continues by itself; a guest that needs the missing data is paused until then";
@@ -139,7 +139,7 @@ pub(crate) fn problems(state: &ClusterState, now: UnixMs) -> Vec<Problem> {
             format!("the restore of volume {} is stalled: {reason}", volume.name),
             todo,
         );
-        found.push(problem.volumes([&volume.name]).vms(volume.user.map(|vm| vm_name(state, vm))));
+        found.push(problem.volumes([&volume.name]).vms(volume.attached_vm.map(|vm| vm_name(state, vm))));
     }
     found
 }
@@ -201,7 +201,7 @@ fn maintenance_problem(state: &ClusterState, task: &BackupTask) -> Option<Proble
     let verb = match task.work {
         BackupWork::Prune | BackupWork::PruneNow => "prune",
         BackupWork::Verify { .. } => "verify",
-        BackupWork::Backup { .. } | BackupWork::Prove { .. } => return None,
+        BackupWork::Backup { .. } | BackupWork::RestoreTest { .. } => return None,
     };
     let (_, reason) = task.failure()?;
 

@@ -84,8 +84,10 @@ impl Repositories for BackupService {
         let old = find_repository(&state, name)?;
         let settings = self.changed_settings(old.settings.clone(), &request)?;
         // The log refuses the change if somebody else has changed the settings meanwhile.
-        let expect = Box::new(old.settings.clone());
-        let command = BackupCommand::ChangeRepository { repository: old.id, expect, settings: settings.clone() }.into();
+        let expected_settings = Box::new(old.settings.clone());
+        let command =
+            BackupCommand::ChangeRepository { repository: old.id, expected_settings, settings: settings.clone() }
+                .into();
         self.cluster.dry_run(&state, [&command])?;
 
         let known = match secrets::fetch(self, old).await {
@@ -161,9 +163,11 @@ impl Repositories for BackupService {
             tracing::warn!(repaired, "the recovery key opens its repository again");
         }
 
-        let expect = Box::new(old.settings.clone());
+        let expected_settings = Box::new(old.settings.clone());
         let settings = RepositorySettings { key_confirmed: true, ..old.settings.clone() };
-        self.cluster.propose(BackupCommand::ChangeRepository { repository: old.id, expect, settings }.into()).await?;
+        self.cluster
+            .propose(BackupCommand::ChangeRepository { repository: old.id, expected_settings, settings }.into())
+            .await?;
         let state = self.cluster.applied();
         Ok(views::repository(&state, find_repository(&state, name)?))
     }
@@ -218,7 +222,7 @@ impl Repositories for BackupService {
             differences.missing.retain(|(_, backup)| {
                 // The inventory has only the VM's name. A backup from before its creation belongs to an earlier
                 // namesake.
-                state.vm_named(&backup.vm).is_some_and(|vm| visibility::vm(vm) && vm.created <= backup.time)
+                state.vm_named(&backup.vm).is_some_and(|vm| visibility::vm(vm) && vm.created_at <= backup.time)
             });
         }
         Ok(differences.into_view())

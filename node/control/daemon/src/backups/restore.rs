@@ -34,16 +34,16 @@ use crate::{
 
 impl BackupService {
     /// Creates the volumes and the VM of a backup, but does not wait for the data: the volumes' writer fetches it while
-    /// the guest may already run. With `test`, the VM is that restore test's: unprotected, disconnected, and on one
-    /// replica that is filled on demand.
+    /// the guest may already run. With `restore_test`, the VM is that restore test's: unprotected, disconnected, and on
+    /// one replica that is filled on demand.
     pub(super) async fn restore_vm(
         &self,
         repository: &BackupRepository,
         backup: u64,
         request: RestoreBackup,
-        test: Option<BackupTaskId>,
+        restore_test: Option<BackupTaskId>,
     ) -> Result<RestoredVmView, ApiError> {
-        let is_test = test.is_some();
+        let is_test = restore_test.is_some();
         let open = reopen_backup(self, repository, backup).await?;
         let mut definition = Definition::parse(&open.contents)?;
         let disks = &open.contents.disks;
@@ -68,7 +68,7 @@ impl BackupService {
                 disk: disk.name.clone(),
                 // At first the volume lacks every range in which the backup has data.
                 missing: disk.data.clone(),
-                test,
+                restore_test,
                 failure: None,
             };
             let pools = find_pool_ids(&state, pools)?;
@@ -213,7 +213,7 @@ impl BackupService {
         for name in wanted.volumes.iter().chain(&wanted.firmware_vars).chain(&wanted.tpm_state) {
             let id = find_volume(&state, name)?.id;
             if let Some(restore) = state.volumes.get_mut(&id).and_then(|volume| volume.restore.as_mut()) {
-                restore.test = None;
+                restore.restore_test = None;
             }
         }
         let validate = |vm: &CreateVm| Box::pin(self.vms.validate_new_vm(&state, vm.clone()));

@@ -6,7 +6,7 @@ use pollux_api::{ApiError, ErrorCode, RestoreBackup};
 use pollux_qemu::{GuestProbe, GuestProbeReply};
 use pollux_state::{
     ClusterState, Command, VmCommand, VolumeCommand,
-    backup::{BackupRepository, BackupTask, BackupTaskId, ProofSettings},
+    backup::{BackupRepository, BackupTask, BackupTaskId, RestoreTestSettings},
     id::VmId,
     text_sanitizing::duration,
     vm::{DesiredVmState, Vm, VmOwnershipPhase, VmStopCause},
@@ -35,7 +35,7 @@ pub(super) async fn run(
     &BackupTask { id: task, attempts, .. }: &BackupTask,
     repository: &BackupRepository,
     backup: u64,
-    proof: &ProofSettings,
+    proof: &RestoreTestSettings,
     cancel: &CancellationToken,
 ) -> Result<(), TaskError> {
     if !clean_up(&service.cluster, task).await {
@@ -65,7 +65,7 @@ pub(super) async fn run(
 }
 
 /// Waits until the guest agent responds and the check, if any, passes. A timeout reports the last reason for failure.
-async fn test(service: &BackupService, vm: VmId, proof: &ProofSettings) -> Result<(), ApiError> {
+async fn test(service: &BackupService, vm: VmId, proof: &RestoreTestSettings) -> Result<(), ApiError> {
     let mut last_failure = "the guest agent has not responded; the guest needs `qemu-guest-agent`".to_owned();
     let attempts = async {
         let mut is_first_check = true;
@@ -149,7 +149,9 @@ pub(crate) async fn probe_local_guest(
     let state = service.cluster.applied();
     let is_test_vm = state.vms.get(&vm).is_some_and(|vm| state.is_test_vm(vm));
     match service.local.vms() {
-        Some(vms) if is_test_vm => vms.probe(vm, probe).await.map_err(|error| RemoteError(error.to_string())),
+        Some(vms) if is_test_vm => {
+            vms.probe_guest_agent(vm, probe).await.map_err(|error| RemoteError(error.to_string()))
+        }
         Some(_) | None => Err(RemoteError("the VM is not a restore test".into())),
     }
 }
@@ -173,14 +175,15 @@ impl CleanupStep {
 /// Stops the test's VM, deletes it, and then its volumes. `None`: they are gone, or their host is down.
 pub(super) fn cleanup_step(state: &ClusterState, task: BackupTaskId) -> Option<CleanupStep> {
     let is_unreachable = |volume: &Volume| {
-        let owner = volume.user.and_then(|vm| state.vms.get(&vm)?.phase.owner());
-        owner.is_some_and(|owner| state.availability.down.contains(&owner.node))
+        let owner = volume.attached_vm.and_then(|vm| state.vms.get(&vm)?.phase.owner());
+        owner.is_some_and(|owner| state.recorded_availability.down.contains(&owner.node))
     };
     // A test's volumes carry the ID of its task, and lead to its VM. A VM on a down host cannot be stopped, so it is
     // left for later.
-    let (volume, _) =
-        state.restoring_volumes().find(|(volume, restore)| restore.test == Some(task) && !is_unreachable(volume))?;
-    let Some(vm) = volume.user.and_then(|vm| state.vms.get(&vm)) else {
+    let (volume, _) = state
+        .restoring_volumes()
+        .find(|(volume, restore)| restore.restore_test == Some(task) && !is_unreachable(volume))?;
+    let Some(vm) = volume.attached_vm.and_then(|vm| state.vms.get(&vm)) else {
         return Some(CleanupStep::propose(VolumeCommand::DeleteVolume {
             volume: volume.id,
             expect: volume.generation,

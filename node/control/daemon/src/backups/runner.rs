@@ -49,7 +49,7 @@ impl Slot {
     fn of(task: &BackupTask) -> Self {
         match task.work {
             BackupWork::Backup { .. } => Self::Backup,
-            BackupWork::Prove { .. } => Self::RestoreTest,
+            BackupWork::RestoreTest { .. } => Self::RestoreTest,
             BackupWork::Prune | BackupWork::PruneNow | BackupWork::Verify { .. } => Self::Maintenance,
         }
     }
@@ -150,9 +150,11 @@ fn is_ready(local: &LocalRuntime, state: &ClusterState, task: &BackupTask) -> bo
 fn is_steady(local: &LocalRuntime, vm: &Vm) -> bool {
     match vm.phase {
         VmOwnershipPhase::Stopped { .. } => vm.desired != DesiredVmState::Running,
-        VmOwnershipPhase::Running { .. } | VmOwnershipPhase::Moving { .. } | VmOwnershipPhase::Arriving { .. } => {
+        VmOwnershipPhase::Running { .. }
+        | VmOwnershipPhase::Migrating { .. }
+        | VmOwnershipPhase::SwitchedOver { .. } => {
             // The gate is open only while this node may release the guest's output, so the guest runs here.
-            local.vms().and_then(|vms| vms.status(vm.id)).is_some_and(|status| status.gate.is_some())
+            local.vms().and_then(|vms| vms.status(vm.id)).is_some_and(|status| status.gate_open_for.is_some())
         }
     }
 }
@@ -217,9 +219,11 @@ async fn execute(
         BackupWork::Backup { full, .. } => {
             backup_task::run(service, task, &repository, *full, cancel).await.map(BackupTaskResult::BackedUp)
         }
-        BackupWork::Prove { backup, proof } => restore_test::run(service, task, &repository, *backup, proof, cancel)
-            .await
-            .map(|()| BackupTaskResult::Passed),
+        BackupWork::RestoreTest { backup, settings } => {
+            restore_test::run(service, task, &repository, *backup, settings, cancel)
+                .await
+                .map(|()| BackupTaskResult::Passed)
+        }
         BackupWork::Prune | BackupWork::PruneNow => {
             unless_cancelled(cancel, async { Ok(maintenance::prune(service, task, &repository).await?) }).await
         }

@@ -66,7 +66,7 @@ fn due_commands(state: &ClusterState, now: UnixMs) -> Vec<Command> {
 fn test_cleanups(state: &ClusterState) -> Vec<Command> {
     let is_over = |task: &_| !state.backups.tasks.get(task).is_some_and(|task| state.is_backup_task_running(task));
     let tests: BTreeSet<_> =
-        state.restoring_volumes().filter_map(|(_, restore)| restore.test).filter(is_over).collect();
+        state.restoring_volumes().filter_map(|(_, restore)| restore.restore_test).filter(is_over).collect();
 
     let mut commands = Vec::new();
     for task in tests {
@@ -80,7 +80,7 @@ fn test_cleanups(state: &ClusterState) -> Vec<Command> {
 /// Begins a run that is due, or sets back a schedule that a wrong clock has advanced.
 fn job_step(state: &ClusterState, job: &BackupJob, now: UnixMs) -> Option<BackupCommand> {
     if job.is_ahead_of(now) && state.level >= BACKUP_INVENTORY_SINCE {
-        return Some(BackupCommand::RewindBackupJob { job: job.id, expect: job.last_due });
+        return Some(BackupCommand::RewindBackupJob { job: job.id, expected_due_at: job.last_due_at });
     }
     Some(BackupCommand::BeginBackupRun { job: job.id, due: Some(due(job, now)?) })
 }
@@ -88,9 +88,9 @@ fn job_step(state: &ClusterState, job: &BackupJob, now: UnixMs) -> Option<Backup
 /// The time of a run that is due. Missed runs become one.
 fn due(job: &BackupJob, now: UnixMs) -> Option<UnixMs> {
     // A leader that lacks the zone runs the job at the wrong hour rather than never.
-    let zone = time_zone(&job.settings.zone).or_else(|_| time_zone("UTC")).ok()?;
+    let zone = time_zone(&job.settings.time_zone).or_else(|_| time_zone("UTC")).ok()?;
     let due = job.settings.schedule.parse::<Schedule>().ok()?.last_due(now, &zone)?;
-    (due > job.last_due && !job.settings.paused).then_some(due)
+    (due > job.last_due_at && !job.settings.paused).then_some(due)
 }
 
 /// True if a failed task is due for another try. Only the backups of unpaused jobs and ordinary prunes are retried.
@@ -129,7 +129,7 @@ fn maintenance(state: &ClusterState, repository: &BackupRepository, now: UnixMs)
         let ends =
             state.backups.tasks_without_vm().filter(is_same).map(|task| task.ended.as_ref().map_or(now, |(at, _)| *at));
         // A time in the future comes from a wrong clock.
-        ends.chain([repository.added]).all(|at| now.abs_diff(at) >= MAINTENANCE_INTERVAL_MS)
+        ends.chain([repository.added_at]).all(|at| now.abs_diff(at) >= MAINTENANCE_INTERVAL_MS)
     };
     let all = [BackupWork::Prune, BackupWork::Verify { percent: VERIFY_PERCENT }].into_iter();
     let due = all.filter(is_due);

@@ -21,7 +21,7 @@ pub(super) fn repository(state: &ClusterState, repository: &BackupRepository) ->
     // Tasks without a VM include the prunes, and only a prune measures the repository's size.
     let mut maintenance = state.backups.tasks_without_vm().filter(|task| task.repository == repository.id);
     let used_bytes = maintenance.find_map(|task| Some(pruned(task)?.used_bytes));
-    let BackupRepository { locked_until, added, .. } = *repository;
+    let BackupRepository { locked_until, added_at: added, .. } = *repository;
     RepositoryView {
         name: repository.name.clone(),
         location,
@@ -62,7 +62,7 @@ pub(super) fn backup(repository: &BackupRepository, info: BackupInfo) -> BackupV
 pub(super) fn task(state: &ClusterState, task: &BackupTask) -> BackupTaskView {
     let (kind, backup) = match task.work {
         BackupWork::Backup { .. } => (BackupTaskKind::Backup, task.report().map(|report| report.backup)),
-        BackupWork::Prove { backup, .. } => (BackupTaskKind::Prove, Some(backup)),
+        BackupWork::RestoreTest { backup, .. } => (BackupTaskKind::Prove, Some(backup)),
         BackupWork::Prune | BackupWork::PruneNow => (BackupTaskKind::Prune, None),
         BackupWork::Verify { .. } => (BackupTaskKind::Verify, None),
     };
@@ -86,7 +86,7 @@ pub(super) fn task(state: &ClusterState, task: &BackupTask) -> BackupTaskView {
         repository: state.backups.repository_name(task.repository).into(),
         job: task.job.and_then(|job| Some(state.backups.jobs.get(&job)?.name.clone())),
         node: task.runner.map(|runner| state.node_name(runner.node)),
-        queued: task.queued,
+        queued: task.queued_at,
         ended: task.ended.as_ref().map(|(at, _)| *at),
         waits_for: waits_for.map(Into::into),
         progress: None,

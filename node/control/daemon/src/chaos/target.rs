@@ -70,7 +70,7 @@ mod tests {
     /// n1 runs web, with n2 as its secondary. cron is stopped.
     fn state() -> ClusterState {
         let mut state = lockstep_pair();
-        let phase = VmOwnershipPhase::Stopped { cause: VmStopCause::New };
+        let phase = VmOwnershipPhase::Stopped { cause: VmStopCause::NeverStarted };
         let mut cron = Vm { id: VmId(2), phase, pair: None, ..state.vms[&VmId(1)].clone() };
         cron.spec.name = "cron".into();
         state.vms.insert(cron.id, cron);

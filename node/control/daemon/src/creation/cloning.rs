@@ -70,14 +70,14 @@ impl CreationService {
         let Some((_, replica)) = pending.next() else { return Ok(()) };
 
         // The copy may be damaged or gone, so the next attempt makes a new one.
-        if let Some(source) = replica.copies
-            && replica.failed.is_some()
+        if let Some(source) = replica.cloned_from
+            && replica.failure.is_some()
             && state.images.cached.contains_key(&source)
         {
             self.cluster.propose(ImageCommand::UncacheImage { replica: source }.into()).await?;
         }
         let pool = state.pool_location(replica.pool);
-        let reason = replica.failed.as_deref().unwrap_or("its node does not respond");
+        let reason = replica.failure.as_deref().unwrap_or("its node does not respond");
         Err(ApiError::new(ErrorCode::StorageFailed, format!("the replica in {pool} cannot be created: {reason}"))
             .pool(pool))
     }

@@ -102,5 +102,5 @@ fn free_iso_name(state: &ClusterState, iso: &str, vm: &str, earlier_isos: &[Stri
 fn in_sync_pools(state: &ClusterState, volume: &str) -> Result<Vec<String>, ApiError> {
     let volume = find_volume(state, volume)?;
     // One of the replicas may be about to replace another.
-    Ok(volume.set.iter().take(REPLICAS_MAX - 1).map(|replica| state.replica_location(volume, *replica)).collect())
+    Ok(volume.in_sync.iter().take(REPLICAS_MAX - 1).map(|replica| state.replica_location(volume, *replica)).collect())
 }

@@ -100,7 +100,7 @@ impl CreationService {
         for volume in volumes {
             let create = volume.create_empty();
             simulated = self.cluster.dry_run(&simulated, [&create]).map_err(|error| error.volume(&volume.name))?;
-            if let Some(set_serial) = volume.set_serial(simulated.last_volume) {
+            if let Some(set_serial) = volume.set_serial(simulated.last_volume_id) {
                 simulated = self.cluster.dry_run(&simulated, [&set_serial])?;
             }
             self.check_pools(volume).await?;

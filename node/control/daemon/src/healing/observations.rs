@@ -47,9 +47,9 @@ impl HealingService {
             let space = PoolSpace {
                 size: capacity.size,
                 free: capacity.free,
-                volume_max: capacity.file_max,
+                volume_max: capacity.volume_bytes_max,
                 in_memory: capacity.in_memory,
-                has_snapshots: capacity.shares,
+                has_snapshots: capacity.supports_snapshots,
                 is_full: capacity.is_full(),
                 replicas: capacity.replicas.iter().copied().collect(),
             };
@@ -59,7 +59,7 @@ impl HealingService {
         let down = seen.down();
         // `volume.set` is the in-sync set. A replica on a host that is down needs no query: its cause is known.
         let is_behind = |volume: &&Volume| {
-            let mut outside = volume.replicas.keys().filter(|id| !volume.set.contains(id));
+            let mut outside = volume.replicas.keys().filter(|id| !volume.in_sync.contains(id));
             outside.any(|id| state.node_of_replica(volume, *id).is_some_and(|node| !down.contains(&node)))
         };
         let query = StatusQuery::of_volumes(state, state.degraded_volumes().filter(is_behind), &down);
@@ -81,7 +81,7 @@ impl HealingService {
         for (node, mean) in hosts().zip(means) {
             let Some(mean) = mean else { continue };
             // A host's own load is what its VMs do not account for.
-            let mut rest = thousandths(mean.host, node.facts.processors);
+            let mut rest = thousandths(mean.host, node.capabilities.processors);
             for (vm, percent) in mean.vms.iter().filter_map(|(vm, percent)| Some((state.vms.get(vm)?, *percent))) {
                 let used = thousandths(percent, vm.spec.vcpus);
                 *load.vms.entry(vm.id).or_default() += used;

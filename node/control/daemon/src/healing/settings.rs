@@ -20,7 +20,7 @@ pub(crate) fn view(state: &ClusterState, now: UnixMs) -> ClusterSettingsView {
         auto_rebuild: rebuild_after_s.is_some(),
         rebuild_after_s,
         auto_balance: state.settings.auto_balance,
-        healing: pause_view(state.healing, now),
+        healing: pause_view(state.ha_overrides, now),
         channels: state.notifications.channels.keys().cloned().collect(),
     }
 }
@@ -55,12 +55,12 @@ impl HealingService {
         let now = self.cluster.wall.now();
         // The log stores deadlines. An omitted duration becomes 0, which ends that override.
         let until = |time: Option<u64>| time.map_or(0, |seconds| now.saturating_add(seconds.saturating_mul(1000)));
-        let healing = HaRestartOverrides {
+        let overrides = HaRestartOverrides {
             paused_until: until(request.pause_s),
             despite_storm_until: until(request.despite_storm_s),
         };
-        self.cluster.propose(Command::SetHealing { healing }).await?;
-        Ok(pause_view(healing, now))
+        self.cluster.propose(Command::SetHaOverrides { overrides }).await?;
+        Ok(pause_view(overrides, now))
     }
 
     pub(crate) async fn settings(&self) -> Result<ClusterSettingsView, ApiError> {
@@ -112,6 +112,6 @@ impl HealingService {
             pools.insert(pool.id);
         }
         // With `version`, the log refuses the entry if the replicas have changed since these pools were chosen.
-        Ok(VolumeCommand::SetReplicaCount { volume: volume.id, pools, version: volume.version }.into())
+        Ok(VolumeCommand::SetReplicaCount { volume: volume.id, pools, version: volume.set_version }.into())
     }
 }

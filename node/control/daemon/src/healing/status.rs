@@ -77,16 +77,16 @@ fn evacuation_tasks(state: &ClusterState, seen: &Observations) -> Vec<HealingTas
 fn running_task(state: &ClusterState, operation: &Operation) -> Option<HealingTaskView> {
     let how = HealingTaskState::Running;
     // Only an operation that the cluster started by itself has a trigger, which is its reason.
-    let why = operation.trigger.clone()?;
+    let why = operation.automatic_reason.clone()?;
     let in_pool =
         |task: HealingTaskView, place: &str| HealingTaskView { what: format!("{} {place}", task.what), ..task };
     let task = match &operation.kind {
         OperationKind::Migrate { vm, to, .. } => vm_task(state, *vm, &format!("to {}", state.node_name(*to)), how, why),
-        OperationKind::MoveVolume { volume, to_place, .. } => {
-            in_pool(volume_task(state, *volume, "migrate", how, why), &format!("to {to_place}"))
+        OperationKind::MigrateVolume { volume, to_location, .. } => {
+            in_pool(volume_task(state, *volume, "migrate", how, why), &format!("to {to_location}"))
         }
-        OperationKind::Rebuild { volume, to_place, .. } => {
-            in_pool(volume_task(state, *volume, "rebuild", how, why), &format!("in {to_place}"))
+        OperationKind::Rebuild { volume, to_location, .. } => {
+            in_pool(volume_task(state, *volume, "rebuild", how, why), &format!("in {to_location}"))
         }
         OperationKind::Balance => HealingTaskView {
             state: how,
@@ -116,7 +116,7 @@ fn vm_task(state: &ClusterState, vm: VmId, direction: &str, how: HealingTaskStat
 fn volume_task(state: &ClusterState, id: VolumeId, verb: &str, how: HealingTaskState, why: String) -> HealingTaskView {
     let volume = state.volumes.get(&id);
     let name = volume.map_or_else(|| id.to_string(), |volume| volume.name.clone());
-    let vm = volume.and_then(|volume| state.vms.get(&volume.user?)).map(|vm| vm.spec.name.clone());
+    let vm = volume.and_then(|volume| state.vms.get(&volume.attached_vm?)).map(|vm| vm.spec.name.clone());
     HealingTaskView {
         state: how,
         what: format!("{verb} a replica of volume {name}"),
@@ -203,7 +203,7 @@ fn rebuilds_unset_note(state: &ClusterState) -> Option<String> {
 fn single_copy_snapshots_note(state: &ClusterState, down: &BTreeSet<NodeId>) -> Option<String> {
     // Counts the in-sync replicas on hosts that are up.
     let copies = |volume: &Volume| {
-        let nodes = volume.set.iter().filter_map(|id| state.node_of_replica(volume, *id));
+        let nodes = volume.in_sync.iter().filter_map(|id| state.node_of_replica(volume, *id));
         nodes.filter(|node| !down.contains(node)).count()
     };
 
@@ -212,7 +212,7 @@ fn single_copy_snapshots_note(state: &ClusterState, down: &BTreeSet<NodeId>) -> 
         // A snapshot is a volume too. One copy is worth a note only if the original has more, so that the user expects
         // redundancy.
         if let Some(snapshot) = &volume.snapshot
-            && let Some(original) = state.volumes.get(&snapshot.of)
+            && let Some(original) = state.volumes.get(&snapshot.source_volume)
             && copies(volume) == 1
             && copies(original) > 1
         {

@@ -27,7 +27,7 @@ use crate::{
 impl ImageService {
     pub(crate) async fn images(&self) -> Result<Vec<ImageView>, ApiError> {
         let state = self.cluster.applied();
-        Ok(state.images.named.iter().map(|(name, image)| view(&state, name, image)).collect())
+        Ok(state.images.by_name.iter().map(|(name, image)| view(&state, name, image)).collect())
     }
 
     pub(crate) async fn image(&self, name: &str) -> Result<ImageView, ApiError> {
@@ -129,7 +129,7 @@ impl ImageService {
         let held = Box::pin(crate::snapshots::hold(storage, volumes)).await?;
         let replicas_agree = |id: &VolumeId| {
             let Some(status) = storage.status(*id) else { return false };
-            status.replicas.iter().all(|replica| !replica.healthy || replica.missing == 0)
+            status.replicas.iter().all(|replica| !replica.healthy || replica.missing_bytes == 0)
         };
         let all_agree = volumes.iter().all(replicas_agree);
         crate::snapshots::release(held).await;
@@ -150,8 +150,8 @@ pub(crate) fn add_command(request: &AddImage, volumes: Vec<AttachedDisk>, vm: Op
 }
 
 fn find_image<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Image, ApiError> {
-    let names = || state.images.named.keys().map(String::as_str);
-    let found = state.images.named.get(name).map(|image| &**image);
+    let names = || state.images.by_name.keys().map(String::as_str);
+    let found = state.images.by_name.get(name).map(|image| &**image);
     found.ok_or_else(|| not_found(ErrorCode::ImageNotFound, "image", name, names(), "pollux image list"))
 }
 
@@ -191,7 +191,7 @@ fn view(state: &ClusterState, name: &str, image: &Image) -> ImageView {
 /// The pools that have a replica or a cached copy of an image's volume, sorted.
 fn pools_with(state: &ClusterState, volume: &Volume) -> Vec<String> {
     let own = volume.replicas.values().map(|replica| replica.pool);
-    let cached = state.images.cached.values().filter(|copy| copy.of == volume.id).map(|copy| copy.pool);
+    let cached = state.images.cached.values().filter(|copy| copy.image_volume == volume.id).map(|copy| copy.pool);
     let mut pools: Vec<String> = own.chain(cached).map(|pool| state.pool_location(pool)).collect();
     pools.sort();
     pools.dedup();

@@ -44,5 +44,5 @@ impl ImageService {
 /// The pools of up to two in-sync replicas of an image's volume.
 fn default_pools(state: &ClusterState, image: VolumeId) -> Vec<PoolId> {
     let Some(image) = state.volumes.get(&image) else { return Vec::new() };
-    image.set.iter().take(2).map(|id| image.replicas[id].pool).collect()
+    image.in_sync.iter().take(2).map(|id| image.replicas[id].pool).collect()
 }

@@ -113,7 +113,7 @@ impl HostExit {
             self.cluster.propose(Command::AnnounceExit { incarnation }).await?;
         }
         // This read follows the announcement, so it shows every node that has announced its exit before this one.
-        consensus.linearizable(LEADER_TIMEOUT).await?;
+        consensus.linearizable_read(LEADER_TIMEOUT).await?;
 
         let shutdowns = self.cluster.applied().shutdowns.clone();
         let ends_quorum = match shutdowns.quorum_outlook(&consensus.status().voters, &health) {
@@ -125,7 +125,7 @@ impl HostExit {
         if ends_quorum && !shutdowns.is_cluster_stopping() {
             tracing::warn!("the quorum ends with this shutdown; the guests that need it shut down first");
             // The entry makes the owners shut those guests down. The next check then waits for them.
-            self.cluster.propose(Command::EndQuorum { incarnation }).await?;
+            self.cluster.propose(Command::AnnounceQuorumEnd { incarnation }).await?;
             return Ok(ExitVerdict::Undecided);
         }
 

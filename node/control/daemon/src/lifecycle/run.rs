@@ -323,9 +323,9 @@ impl RunningDaemon {
         let proposal = |command| Proposal {
             user: None,
             scope: None,
-            trigger: None,
+            automatic_reason: None,
             id: daemon.cluster.ids.next_id(),
-            by: node,
+            proposer: node,
             at: daemon.cluster.wall.now(),
             command,
         };
@@ -349,7 +349,7 @@ impl RunningDaemon {
     }
 
     /// Starts serving this node's replicas, and lets its VMs open volumes.
-    fn start_volumes(&self, me: Owner, boot_id: String, bulk: Arc<BandwidthBudget>) {
+    fn start_volumes(&self, me: Owner, boot_id: String, bulk_bandwidth: Arc<BandwidthBudget>) {
         let daemon = &self.daemon;
         let volumes = NodeStorage::start(pollux_pools::StorageDeps {
             me,
@@ -358,13 +358,13 @@ impl RunningDaemon {
             consensus: daemon.cluster.consensus.clone(),
             endpoint: daemon.peers.endpoint.for_purpose(pollux_link::LinkPurpose::Storage),
             boot_id,
-            mounts: self.dir.pools(),
-            failure_counts: self.dir.pool_failures(),
-            bulk,
+            mounts_dir: self.dir.pools(),
+            failure_counts_dir: self.dir.pool_failures(),
+            bulk_bandwidth,
             backups: Arc::new(DaemonRestoreSource(Arc::downgrade(&daemon.backups))),
             scrub: self.config.scrub,
             direct_io: self.config.direct_io,
-            wall: daemon.cluster.wall.clone(),
+            wall_clock: daemon.cluster.wall.clone(),
         });
         daemon.local.hypervisor.set_volume_provider(Arc::new(volumes.clone()));
         // Set once, here.
@@ -372,13 +372,13 @@ impl RunningDaemon {
     }
 
     /// Adopts the guests kept by the previous daemon, and prepares to keep them for the next.
-    async fn keep_guests(&self, boot: String) -> Result<(), DaemonRunError> {
+    async fn keep_guests(&self, boot_id: String) -> Result<(), DaemonRunError> {
         let applied = self.daemon.cluster.consensus.watch().borrow().clone();
         let node = self.daemon.cluster.identity.node();
         let state = applied.state.clone();
         let kept_guests = KeptGuestStoreConfig {
             dir: self.dir.guests(),
-            boot,
+            boot_id,
             wait: shutdown::keep_timeout(self.config.keep_guests),
             // A guest was kept at the generation `left`. It is discarded if anyone else may have run it since (safety
             // rule 22).
@@ -393,7 +393,7 @@ impl RunningDaemon {
     }
 
     /// Starts the actors that run this node's VMs as the log says. `me` is this node with its new incarnation.
-    fn start_vms(&self, me: Owner, boot: String, bulk: Arc<BandwidthBudget>) -> Result<(), DaemonRunError> {
+    fn start_vms(&self, me: Owner, boot: String, bulk_bandwidth: Arc<BandwidthBudget>) -> Result<(), DaemonRunError> {
         let daemon = &self.daemon;
         // The markers prove to a later daemon that a standby never ran its guest here.
         let markers = GuestNeverRanMarkers::open(self.dir.standby(), boot)
@@ -401,21 +401,21 @@ impl RunningDaemon {
         tracing::info!(%me, "managing VMs");
         let vms = VmActorRegistry::start(VmActorSharedContext {
             me,
-            host: daemon.local.hypervisor.clone(),
+            launcher: daemon.local.hypervisor.clone(),
             log: Arc::new(ConsensusWithMetrics(daemon.cluster.consensus.clone())),
             endpoint: daemon.peers.endpoint.clone(),
-            bulk,
-            boots: pollux_agent::BootLimit::for_cpus(std::thread::available_parallelism().map_or(1, usize::from)),
+            bulk_bandwidth,
+            boot_limit: pollux_agent::BootLimit::for_cpus(std::thread::available_parallelism().map_or(1, usize::from)),
             markers,
-            limits: VmTimeouts::default(),
+            timeouts: VmTimeouts::default(),
             tasks: TaskTracker::new(),
             clock: DaemonUptimeClock::start(),
-            wall: daemon.cluster.wall.clone(),
+            wall_clock: daemon.cluster.wall.clone(),
             changes: daemon.changes.clone(),
             ids: IdGenerator::random(),
             leases: GuestLeases::default(),
-            closing: CancellationToken::new(),
-            keeping: CancellationToken::new(),
+            stop_guests_and_exit: CancellationToken::new(),
+            keep_guests_and_exit: CancellationToken::new(),
         });
         // Set once, here.
         let _ = daemon.local.vms.set(vms);
@@ -557,7 +557,8 @@ async fn open_log(
     let known =
         node.log.as_deref().map(str::parse).transpose().map_err(|_| DaemonRunError::LogName(dir.node_file()))?;
     let store = RaftStoreLocation::Dir { path: dir.log(), known };
-    let config = ConsensusConfig { rules: safeguard_switches::rules(), ..ConsensusConfig::new(identity.node(), store) };
+    let config =
+        ConsensusConfig { safety_checks: safeguard_switches::rules(), ..ConsensusConfig::new(identity.node(), store) };
     let consensus = Consensus::start(config, endpoint).await?;
     if known.is_none() {
         node.log = Some(consensus.store().to_string());

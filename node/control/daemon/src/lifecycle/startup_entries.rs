@@ -56,11 +56,12 @@ pub async fn begin_incarnation(
             return std::future::pending().await;
         }
         // The entry names the incarnation that it replaces, so a delayed proposal cannot displace a newer daemon.
-        let Some(after) = state.nodes.get(&node).map(|node| node.incarnation) else {
+        let Some(previous_incarnation) = state.nodes.get(&node).map(|node| node.incarnation) else {
             return Err(DaemonRunError::Refused(format!("{node} is not in the cluster")));
         };
 
-        let proposal = proposal(Command::StartIncarnation { after, address, facts: facts.clone() });
+        let proposal =
+            proposal(Command::StartIncarnation { previous_incarnation, address, capabilities: facts.clone() });
         // Every retry has the same proposal ID, so it takes effect once (safety rule 2).
         let propose = || consensus.propose(proposal.clone(), ATTEMPT_TIMEOUT);
         let applied = retry("the start of this daemon is not in the cluster's log yet", propose).await;
@@ -72,7 +73,7 @@ pub async fn begin_incarnation(
 
         // Since the read, the log may have committed a delayed proposal of an earlier process of this node, or the
         // node's removal. The next round handles both.
-        if !matches!(refusal, Refusal::IncarnationChanged { .. } | Refusal::Removed(_)) {
+        if !matches!(refusal, Refusal::IncarnationChanged { .. } | Refusal::NodeRemoved(_)) {
             return Err(DaemonRunError::Refused(refusal.to_string()));
         }
     }
@@ -80,8 +81,10 @@ pub async fn begin_incarnation(
 
 /// Waits until a quorum confirms that the state applied on this node is current.
 pub async fn confirm_current(consensus: &Consensus) {
-    retry("no quorum yet; waiting for the current state of the cluster", || consensus.linearizable(ATTEMPT_TIMEOUT))
-        .await;
+    retry("no quorum yet; waiting for the current state of the cluster", || {
+        consensus.linearizable_read(ATTEMPT_TIMEOUT)
+    })
+    .await;
 }
 
 /// Retries until it succeeds. The caller is dropped at shutdown.
@@ -127,9 +130,16 @@ mod tests {
         let address = endpoint.local_address();
         let config = ConsensusConfig::new(FIRST, RaftStoreLocation::Memory(Arc::default()));
         let consensus = Consensus::start(config, endpoint).await.unwrap();
-        let command = Command::Found { cluster: CLUSTER, name: "n1".to_owned(), address, key: [1; 32] };
-        let bootstrap =
-            Proposal { user: None, scope: None, trigger: None, id: minter.next_id(), by: FIRST, at: 1, command };
+        let command = Command::Bootstrap { cluster: CLUSTER, name: "n1".to_owned(), address, key: [1; 32] };
+        let bootstrap = Proposal {
+            user: None,
+            scope: None,
+            automatic_reason: None,
+            id: minter.next_id(),
+            proposer: FIRST,
+            at: 1,
+            command,
+        };
         bootstrap_cluster(&consensus, &bootstrap).await.unwrap();
         (consensus, address)
     }
@@ -142,9 +152,9 @@ mod tests {
         let proposal = |command| Proposal {
             user: None,
             scope: None,
-            trigger: None,
+            automatic_reason: None,
             id: minter.next_id(),
-            by: FIRST,
+            proposer: FIRST,
             at: 1,
             command,
         };
@@ -160,7 +170,7 @@ mod tests {
         for command in [
             Command::AddToken { secret_hash, node_name: node_name.clone(), expires: 9, witness: false },
             Command::Join { secret_hash, name: node_name, address, key: [2; 32] },
-            Command::RemoveNode { node: NodeId(2), after: Incarnation(0), heir: FIRST, lost: false },
+            Command::RemoveNode { node: NodeId(2), expected_incarnation: Incarnation(0), new_home: FIRST, lost: false },
         ] {
             consensus.propose(proposal(command), ATTEMPT_TIMEOUT).await.unwrap().outcome.into_result().unwrap();
         }

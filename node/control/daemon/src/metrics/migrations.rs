@@ -42,7 +42,8 @@ struct CountedMigrationParts {
 
 impl CountedMigrationParts {
     fn new(ended: Option<&OperationResult>) -> Self {
-        let silence_ms = if let Some(OperationResult::Succeeded(report)) = ended { report.silence_ms } else { None };
+        let silence_ms =
+            if let Some(OperationResult::Succeeded(report)) = ended { report.network_downtime_ms } else { None };
         Self { ended: ended.is_some(), silence_ms }
     }
 }
@@ -103,7 +104,7 @@ fn record_result(result: &OperationResult) {
             record_report(report);
             succeeded
         }
-        OperationResult::VolumeMoved(_) | OperationResult::Relocated | OperationResult::Emptied => succeeded,
+        OperationResult::VolumeMoved(_) | OperationResult::ColdMigrated | OperationResult::Drained => succeeded,
         OperationResult::Rebuilt | OperationResult::Balanced => succeeded,
         OperationResult::Failed { .. } => failed,
         OperationResult::Cancelled => cancelled,
@@ -126,8 +127,9 @@ mod tests {
         OpId([number; 16])
     }
 
-    fn succeeded(silence_ms: Option<u32>) -> OperationResult {
-        let timing = MigrationReport { silence_ms, pause_ms: 41, total_ms: 2100, ..MigrationReport::default() };
+    fn succeeded(network_downtime_ms: Option<u32>) -> OperationResult {
+        let timing =
+            MigrationReport { network_downtime_ms, pause_ms: 41, total_ms: 2100, ..MigrationReport::default() };
         OperationResult::Succeeded(MigrationReport { rounds: 3, wire_bytes: 1 << 20, ..timing })
     }
 

@@ -36,7 +36,7 @@ impl MonitoringService {
     /// Gathers the nodes' reports, and builds `pollux cluster status` from them. It works without a quorum, too.
     pub(crate) async fn cluster_status(&self) -> Result<ClusterView, ApiError> {
         // This read succeeds only if a majority confirms the leader. Only such a leader can judge the nodes' health.
-        let quorum = self.cluster.consensus.linearizable(Duration::from_millis(READ_MS_MAX)).await.is_ok();
+        let quorum = self.cluster.consensus.linearizable_read(Duration::from_millis(READ_MS_MAX)).await.is_ok();
         let health = if quorum { self.cluster.health().await } else { None };
         let view = self.cluster.consensus.watch().borrow().clone();
         let consensus = self.cluster.consensus.status();
@@ -122,7 +122,7 @@ impl ClusterReports {
             quorum,
             voters: consensus.voters.iter().map(|voter| builder.node_name(*voter)).collect(),
             may_lose: if quorum { problems::failure_tolerance(&nodes) } else { None },
-            touched_ms: consensus.touched_ms,
+            touched_ms: consensus.leader_contact_ms,
             level: state.level,
             applied,
             vms: state.vms.len() as u64,

@@ -75,8 +75,8 @@ async fn collect(service: &MonitoringService) -> MetricsSample {
         ..MetricsSample::default()
     };
     if let Some(node) = state.nodes.get(&me) {
-        sample.qemu.clone_from(&node.facts.qemu);
-        sample.accelerator.clone_from(&node.facts.accelerator);
+        sample.qemu.clone_from(&node.capabilities.qemu);
+        sample.accelerator.clone_from(&node.capabilities.accelerator);
         sample.incarnation = node.incarnation.0;
     }
 
@@ -112,7 +112,7 @@ fn raft_sample(status: &ConsensusStatus) -> RaftMetricsSample {
         snapshot: status.snapshot.unwrap_or_default(),
         log_writable: status.failure.is_none(),
         log_free_bytes: status.log_free_bytes,
-        leader_contact_ms: status.touched_ms,
+        leader_contact_ms: status.leader_contact_ms,
         counts: status.counts,
     }
 }
@@ -121,7 +121,7 @@ fn raft_sample(status: &ConsensusStatus) -> RaftMetricsSample {
 fn sample_failovers(state: &ClusterState, sample: &mut MetricsSample) {
     for (kind, last) in [("lockstep", &state.failovers.lockstep), ("restart", &state.failovers.restart)] {
         if let Some(last) = last {
-            let failover = CompletedFailoverSample { at: last.at, outage_ms: last.parts.total_ms().into() };
+            let failover = CompletedFailoverSample { at: last.at, outage_ms: last.breakdown.total_ms().into() };
             sample.last_failovers.insert(kind, failover);
         }
     }
@@ -181,8 +181,8 @@ fn phase_label(vm: &Vm) -> &'static str {
     match vm.display_phase() {
         VmOwnershipPhase::Stopped { .. } => stopped,
         VmOwnershipPhase::Running { .. } => running,
-        VmOwnershipPhase::Moving { .. } => moving,
-        VmOwnershipPhase::Arriving { .. } => arriving,
+        VmOwnershipPhase::Migrating { .. } => moving,
+        VmOwnershipPhase::SwitchedOver { .. } => arriving,
     }
 }
 

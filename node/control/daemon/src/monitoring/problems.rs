@@ -144,7 +144,7 @@ fn missing_feature_problems(state: &ClusterState, node: &NodeView) -> Vec<Proble
         let what = format!("VMs cannot migrate off node {name}: {}", node.tracking);
         problems.push(Problem::new(ProblemCode::NoDirtyTracking, what, hint).nodes([name]));
     }
-    if let Some(lack) = state.nodes.get(&NodeId(node.id)).and_then(|node| node.facts.missing_reason("fence")) {
+    if let Some(lack) = state.nodes.get(&NodeId(node.id)).and_then(|node| node.capabilities.missing_reason("fence")) {
         problems.push(Problem::new(ProblemCode::NoFence, format!("node {name}: {lack}"), hint).nodes([name]));
     }
     problems
@@ -170,7 +170,7 @@ fn not_running(vm: &Vm) -> Option<Problem> {
             let hint = "fix the cause; the next attempt follows automatically";
             Some(Problem::new(ProblemCode::VmStartFailed, what, hint).vms([name]))
         }
-        VmOwnershipPhase::Arriving { .. } => {
+        VmOwnershipPhase::SwitchedOver { .. } => {
             let what = format!("VM {name} was handed over, and its target has not reported yet that it runs");
             let hint = format!(
                 "if this persists, bring the target back; if the target is permanently lost, see \
@@ -178,7 +178,9 @@ fn not_running(vm: &Vm) -> Option<Problem> {
             );
             Some(Problem::new(ProblemCode::VmSwitchoverUnconfirmed, what, hint).vms([name]))
         }
-        VmOwnershipPhase::Stopped { .. } | VmOwnershipPhase::Running { .. } | VmOwnershipPhase::Moving { .. } => None,
+        VmOwnershipPhase::Stopped { .. } | VmOwnershipPhase::Running { .. } | VmOwnershipPhase::Migrating { .. } => {
+            None
+        }
     }
 }
 
@@ -228,9 +230,9 @@ pub(crate) fn cannot_restart(state: &ClusterState, vm: &Vm) -> Option<Problem> {
     Some(Problem::new(ProblemCode::VmUnprotected, what, hint).vms([name]))
 }
 
-/// The problem of a cluster in which no node has the CA key (`authority`).
+/// The problem of a cluster in which no node has the CA key (`holds_ca_key`).
 fn ca_key_problem(state: &ClusterState) -> Option<Problem> {
-    if state.nodes.values().any(|node| node.authority) {
+    if state.nodes.values().any(|node| node.holds_ca_key) {
         return None;
     }
     let hint =
@@ -248,7 +250,7 @@ pub(crate) fn lost_host(state: &ClusterState, vm: &Vm, down: &DownNodes) -> Opti
     let problem = |what, hint: &str| Problem::new(ProblemCode::VmHostDown, what, hint).vms([name]).nodes([host_name]);
 
     // A VM restarts elsewhere only if its owner has promised to obey a lease (safety rule 6).
-    if vm.leased && vm.needs_lease() {
+    if vm.committed_to_lease && vm.needs_lease() {
         let scheduler = VmScheduler::new(state, down.clone());
         // `Some(host)` excludes the lost host from the choice.
         return Some(match scheduler.best_node(vm.into(), Some(host)) {
@@ -292,7 +294,7 @@ pub(crate) fn ha_problems(state: &ClusterState, down: &DownNodes, now: UnixMs) -
         return (Vec::new(), Vec::new());
     }
 
-    let suspended = state.suspension(down, now).and_then(|suspension| ha_suspended(suspension, now));
+    let suspended = state.healing_suspension(down, now).and_then(|suspension| ha_suspended(suspension, now));
     let (no_capacity, vms) = restart_capacity(state, down);
     (suspended.into_iter().chain(no_capacity).collect(), vms)
 }
@@ -330,8 +332,8 @@ fn restart_capacity(state: &ClusterState, down: &DownNodes) -> (Vec<Problem>, Ve
     for node in state.nodes.values().filter(|node| !down.contains(&node.id)) {
         // Simulates the loss of this node. `loss.down` has the VMs that would find no other host, each with the reason.
         let loss = scheduler.plan_failover(node.id);
-        let Some((_, detail)) = loss.down.first() else { continue };
-        let vms = loss.down.iter().filter_map(|(vm, _)| state.vms.get(vm)).map(|vm| vm.spec.name.as_str());
+        let Some((_, detail)) = loss.stays_down.first() else { continue };
+        let vms = loss.stays_down.iter().filter_map(|(vm, _)| state.vms.get(vm)).map(|vm| vm.spec.name.as_str());
         // While hosts are down the loss of any other is likely to be too much, for the same reason.
         match losses.iter_mut().find(|(known, ..)| !down.is_empty() && known == detail) {
             Some((_, nodes, all)) => {
@@ -359,7 +361,7 @@ fn restart_capacity(state: &ClusterState, down: &DownNodes) -> (Vec<Problem>, Ve
 fn memory_problems(state: &ClusterState) -> impl Iterator<Item = Problem> {
     state.nodes.values().filter_map(move |node| {
         let allocated = state.vms_owned_by(node.id).map(|vm| vm.spec.memory_mib).fold(0, u64::saturating_add);
-        let installed = node.facts.memory_mib;
+        let installed = node.capabilities.memory_mib;
         // 0 means that the node has not reported its memory.
         if installed == 0 || allocated <= installed {
             return None;

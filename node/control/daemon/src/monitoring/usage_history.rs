@@ -100,7 +100,7 @@ fn interval_between(then: &ResourceCountersSample, now: &ResourceCountersSample)
     let mut all = GuestResourceUsage::default();
     for (vm, (used, vcpus)) in &now.vms {
         // The counters start again with each QEMU process.
-        let Some((before, _)) = then.vms.get(vm).filter(|(before, _)| before.process == used.process) else { continue };
+        let Some((before, _)) = then.vms.get(vm).filter(|(before, _)| before.pid == used.pid) else { continue };
         let delta = counter_delta(before, used);
         let cpu_percent = percent(delta.cpu_time.as_secs_f64(), (time * *vcpus).as_secs_f64());
         vms.insert(
@@ -168,13 +168,13 @@ mod tests {
     use super::*;
 
     /// Two guests with two vCPUs, each having used `units` in this process.
-    fn reading(number: u32, process: i32, units: u32) -> ResourceCountersSample {
+    fn reading(number: u32, pid: i32, units: u32) -> ResourceCountersSample {
         let count = u64::from(units);
         let total_latency = Duration::from_millis(30) * units;
         let disks = DriveStats { read_bytes: 500 * count, written_bytes: 0, requests: 10 * count, total_latency };
         let cpu_time = Duration::from_secs(1) * units;
         let used =
-            GuestResourceUsage { process, cpu_time, memory_bytes: 7, disks, received_bytes: 50 * count, sent_bytes: 0 };
+            GuestResourceUsage { pid, cpu_time, memory_bytes: 7, disks, received_bytes: 50 * count, sent_bytes: 0 };
         let at = u64::from(number);
         let vms = [(VmId(1), (used, 2)), (VmId(2), (used, 2))].into();
         ResourceCountersSample {

@@ -38,14 +38,20 @@ impl NodeService {
     pub(crate) async fn drain_node(&self, name: &str, request: DrainNode) -> Result<NodeView, ApiError> {
         let state = self.cluster.current_state().await;
         let node = find_node(&state, name)?.id;
-        let without = request.without.iter().map(|name| find_vm(&state, name).map(|vm| vm.id));
-        let without: BTreeSet<VmId> = without.collect::<Result<_, _>>()?;
+        let exempt_vms = request.without.iter().map(|name| find_vm(&state, name).map(|vm| vm.id));
+        let exempt_vms: BTreeSet<VmId> = exempt_vms.collect::<Result<_, _>>()?;
         self.vms.check_drainable(name, &request.without).await?;
 
         let deadline =
             request.within_s.map(|within| self.cluster.wall.now().saturating_add(within.saturating_mul(1000)));
-        // Only the leader sets `over`, when the deadline has passed.
-        let options = DrainSpec { reason: request.reason, deadline, without, over: None, replicas: request.replicas };
+        // Only the leader sets `timed_out_op`, when the deadline has passed.
+        let options = DrainSpec {
+            reason: request.reason,
+            deadline,
+            exempt_vms,
+            timed_out_op: None,
+            evacuates_replicas: request.replicas,
+        };
         self.cluster.propose(Command::DrainNode { node, drain: Some(options) }).await?;
         self.node(name).await
     }

@@ -95,7 +95,7 @@ fn missing_address_error(address: SocketAddr) -> ApiError {
 async fn has_current_addresses(cluster: &ClusterHandle, moved: &BTreeMap<SocketAddr, SocketAddr>) -> bool {
     // Liveness is read first, so the state read afterwards has the address of every node that was seen alive.
     let Ok(health) = cluster.consensus.liveness(LEADER_TIMEOUT).await else { return false };
-    if cluster.consensus.linearizable(LEADER_TIMEOUT).await.is_err() {
+    if cluster.consensus.linearizable_read(LEADER_TIMEOUT).await.is_err() {
         return false;
     }
 

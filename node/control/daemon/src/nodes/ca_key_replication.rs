@@ -66,7 +66,7 @@ impl NodeService {
         }
 
         // `authority` means that the node has the key already.
-        if !node.authority {
+        if !node.holds_ca_key {
             let holder = choose_sender(&state)?;
             self.peers.ca_key_command(holder, ask::SendCaKey(node.id), "copy the CA key").await?;
             // Catches up with the entry that records the copy.
@@ -85,8 +85,8 @@ fn choose_sender(state: &ClusterState) -> Result<NodeId, ApiError> {
             .hint("upgrade all nodes to this version; see their versions with `pollux cluster status`"));
     }
 
-    let holders = state.nodes.values().filter(|node| node.authority).map(|node| node.id);
-    holders.min_by_key(|node| state.availability.down.contains(node)).ok_or_else(|| {
+    let holders = state.nodes.values().filter(|node| node.holds_ca_key).map(|node| node.id);
+    holders.min_by_key(|node| state.recorded_availability.down.contains(node)).ok_or_else(|| {
         let hint = "restore the backup of the first node's `authority/` directory on a node (docs/hosts.md, \
             \"The CA's key\")";
         ApiError::new(ErrorCode::NoCaKey, "no node holds the cluster's CA key").hint(hint)

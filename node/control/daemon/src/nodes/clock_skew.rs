@@ -48,7 +48,7 @@ pub(crate) fn problems(mut clocks: Vec<(String, i64)>) -> Vec<Problem> {
 
 /// The current time by the clock of the node that made a token, or by this node's if that one cannot be asked.
 pub(crate) async fn token_issuer_time(peers: &PeerClient, secret: &[u8; 32]) -> u64 {
-    let issuer = peers.cluster.applied().tokens.get(&JoinToken::hash(secret)).and_then(|token| token.by);
+    let issuer = peers.cluster.applied().tokens.get(&JoinToken::hash(secret)).and_then(|token| token.created_by);
     let ahead = match issuer {
         Some(issuer) if issuer != peers.cluster.identity.node() => query_node(peers, issuer).await.1,
         _ => None,

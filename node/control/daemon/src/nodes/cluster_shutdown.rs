@@ -59,7 +59,8 @@ impl NodeService {
             ShutdownPhase::Requested { .. } => {
                 // VMs of high priority start first, and the leader continues with the others. `after` makes the log
                 // refuse this if the shutdown has changed meanwhile.
-                let command = Command::ResumeVms { after: shutdown.id, priority: Some(VmPlacementPriority::High) };
+                let command =
+                    Command::ResumeVms { expected_phase_id: shutdown.id, priority: Some(VmPlacementPriority::High) };
                 self.cluster.propose(command).await.map(drop)
             }
             // No user asked for this one: voters are exiting, and the VMs would lose the quorum that they need.

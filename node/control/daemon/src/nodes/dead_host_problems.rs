@@ -79,7 +79,7 @@ pub(crate) fn removal_advice(state: &ClusterState, node: NodeId, name: &str) -> 
 
 /// Refuses a token for the name of a node that is down. The plain refusal would suggest removing that node first.
 pub(crate) fn check_name_of_dead_node(state: &ClusterState, name: &str) -> Result<(), ApiError> {
-    let is_dead_namesake = |node: &&Node| node.name == name && state.availability.down.contains(&node.id);
+    let is_dead_namesake = |node: &&Node| node.name == name && state.recorded_availability.down.contains(&node.id);
     let Some(node) = state.nodes.values().find(is_dead_namesake) else { return Ok(()) };
     let hint = format!("join the host under a new name, such as {name}b. {}", removal_advice(state, node.id, name));
     Err(ApiError::new(ErrorCode::AlreadyExists, format!("the name {name} is taken by a node that is down"))
@@ -106,10 +106,10 @@ fn affected_vms<'a>(
         let name = vm.spec.name.as_str();
         if runs_on(vm, node) {
             // Without a live secondary to take over, a VM restarts elsewhere only if it is protected and its owner has
-            // promised to stop when its lease expires (`leased`, safety rule 6).
+            // promised to stop when its lease expires (`committed_to_lease`, safety rule 6).
             if vm.has_synced_secondary() && secondary_of(vm).is_some_and(|secondary| !down.contains(&secondary)) {
                 failing_over.push(name);
-            } else if !(vm.leased && vm.needs_lease()) {
+            } else if !(vm.committed_to_lease && vm.needs_lease()) {
                 off.push(name);
             } else if scheduler.best_node(vm.into(), Some(node)).is_some() {
                 restart.push(name);
@@ -139,8 +139,8 @@ fn affected_volumes<'a>(state: &'a ClusterState, node: NodeId, down: &DownNodes)
     let mut degraded = Vec::new();
     for volume in state.volumes_on(node).filter(|volume| volume.snapshot.is_none()) {
         let is_reachable = |replica| state.node_of_replica(volume, replica).is_some_and(|host| !down.contains(&host));
-        // `set` is the in-sync set. A stale replica cannot serve the volume.
-        if volume.set.iter().copied().any(is_reachable) {
+        // `in_sync` is the in-sync set. A stale replica cannot serve the volume.
+        if volume.in_sync.iter().copied().any(is_reachable) {
             degraded.push(volume.name.as_str());
         } else {
             unusable.push(volume.name.as_str());
@@ -152,8 +152,8 @@ fn affected_volumes<'a>(state: &'a ClusterState, node: NodeId, down: &DownNodes)
 /// True if the node has the right to run the VM.
 pub(crate) fn runs_on(vm: &Vm, node: NodeId) -> bool {
     match vm.phase {
-        VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Moving { from: owner, .. } => owner.node == node,
-        VmOwnershipPhase::Stopped { .. } | VmOwnershipPhase::Arriving { .. } => false,
+        VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Migrating { from: owner, .. } => owner.node == node,
+        VmOwnershipPhase::Stopped { .. } | VmOwnershipPhase::SwitchedOver { .. } => false,
     }
 }
 
@@ -195,7 +195,7 @@ mod tests {
         assert!(report(&state, &[1, 2]).what.ends_with("unreachable: volume data"));
 
         // The other replica is stale, so the advice must mention the data loss.
-        let last = Volume { set: [ReplicaId(1)].into(), ..healthy };
+        let last = Volume { in_sync: [ReplicaId(1)].into(), ..healthy };
         state.volumes.insert(last.id, last);
         let hint = report(&state, &[1]).todo;
         assert!(hint.contains("--lost --operator YOU --give-up-data`; only n1 has all of volume data"), "{hint}");

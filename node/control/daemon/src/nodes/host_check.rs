@@ -89,10 +89,10 @@ fn findings(
     });
 
     // Live migration must know which pages a guest writes. The field holds the reason why the kernel cannot tell.
-    all.push(if facts.tracking_refused.is_empty() {
+    all.push(if facts.dirty_tracking_error.is_empty() {
         passed("moving VMs", "the kernel can track the guests' writes".to_owned())
     } else {
-        view("moving VMs", CheckState::Missing, facts.tracking_refused.clone(), "")
+        view("moving VMs", CheckState::Missing, facts.dirty_tracking_error.clone(), "")
     });
 
     all.extend(facts.missing_reasons().map(|reason| {

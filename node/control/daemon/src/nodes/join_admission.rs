@@ -44,9 +44,9 @@ pub(crate) async fn admit(
     let proposal = Proposal {
         user: None,
         scope: None,
-        trigger: None,
+        automatic_reason: None,
         id: service.cluster.ids.next_id(),
-        by: service.cluster.identity.node(),
+        proposer: service.cluster.identity.node(),
         at,
         command,
     };
@@ -60,7 +60,7 @@ pub(crate) async fn admit(
     let state = service.cluster.applied();
     // The node may have been removed again since its join committed.
     let Some(role) = state.nodes.get(&node).map(role_of) else {
-        return Err(refusal_reply(&Refusal::Removed(request.name.clone())));
+        return Err(refusal_reply(&Refusal::NodeRemoved(request.name.clone())));
     };
     let certificate = authority
         .issue(node, &request.name, role, &request.signing_request)
@@ -74,7 +74,7 @@ pub(crate) async fn admit(
 
 /// The reply to a host whose join the log has refused. Token problems have their own codes, and all others share one.
 fn refusal_reply(refusal: &Refusal) -> RpcErrorReply {
-    let Refusal::Token(reason) = refusal else {
+    let Refusal::JoinToken(reason) = refusal else {
         return RpcErrorReply::new(rpc_error_codes::SERVICE_FIRST, refusal.to_string());
     };
     let code = match reason {

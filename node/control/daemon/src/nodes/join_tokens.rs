@@ -66,11 +66,11 @@ impl NodeService {
 
 /// The addresses of the nodes that can admit a host, in the order in which the joining host tries them.
 fn key_holder_addresses(state: &ClusterState) -> Result<Vec<SocketAddr>, ApiError> {
-    let mut holders: Vec<&Node> = state.nodes.values().filter(|node| node.authority).collect();
+    let mut holders: Vec<&Node> = state.nodes.values().filter(|node| node.holds_ca_key).collect();
     if holders.is_empty() {
         return Err(ApiError::new(ErrorCode::NoCaKey, "no node has the cluster's CA key, so no host can join"));
     }
     // Nodes that are down come last, so they are the first to be cut from the token's short list.
-    holders.sort_by_key(|node| state.availability.down.contains(&node.id));
+    holders.sort_by_key(|node| state.recorded_availability.down.contains(&node.id));
     Ok(holders.into_iter().take(TOKEN_ADDRESSES_MAX).map(|node| node.address).collect())
 }

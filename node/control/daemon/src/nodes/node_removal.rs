@@ -34,7 +34,9 @@ impl NodeService {
     pub(crate) async fn release_lost_vm(&self, name: &str, request: ReleaseLostVmRequest) -> Result<VmView, ApiError> {
         let vm = find_vm(&*self.cluster.current_state().await, name)?.id;
         let expect = Generation(request.generation);
-        self.cluster.propose(Command::Vm(VmCommand::ReleaseLost { vm, expect, operator: request.operator })).await?;
+        self.cluster
+            .propose(Command::Vm(VmCommand::ReleaseFromLostHost { vm, expect, operator: request.operator }))
+            .await?;
         self.vms.vm_view_by_name(name).await
     }
 
@@ -44,7 +46,7 @@ impl NodeService {
         let node = find_node(&state, name)?;
         self.check_ca_key_survives(&state, node).await?;
         // The heir becomes the home of the node's stopped VMs.
-        let Some(heir) = fallback_home(&state, node.id, self.cluster.identity.node()) else {
+        let Some(new_home) = fallback_home(&state, node.id, self.cluster.identity.node()) else {
             let message = format!(
                 "{name} is the last node of the cluster that runs VMs; to dissolve the cluster, stop \
         its daemon and delete its state directory"
@@ -56,7 +58,7 @@ impl NodeService {
         // This is the incarnation that the operator saw. The log refuses the removal if the daemon has restarted since.
         let incarnation = Incarnation(request.incarnation);
         let lost = request.lost.is_some();
-        let command = Command::RemoveNode { node: node.id, after: incarnation, heir, lost };
+        let command = Command::RemoveNode { node: node.id, expected_incarnation: incarnation, new_home, lost };
         if let Some(lost) = request.lost {
             self.clear_lost_node(&state, node.id, lost, &command, &mut view)
                 .await
@@ -71,7 +73,7 @@ impl NodeService {
             volume.replicas.keys().any(is_on_node) && !view.deleted_volumes.contains(&volume.name)
         };
         view.poorer = state.volumes.values().filter(loses_replica).map(|volume| volume.name.clone()).collect();
-        view.heir = state.name_of(heir).unwrap_or_default().to_owned();
+        view.heir = state.name_of(new_home).unwrap_or_default().to_owned();
 
         self.cluster.propose(command).await.map_err(|error| with_released_vms(&view, error))?;
         Ok(view)
@@ -81,7 +83,7 @@ impl NodeService {
     /// live node can still pass on a copy. A lost key stays lost.
     async fn check_ca_key_survives(&self, state: &ClusterState, node: &Node) -> Result<(), ApiError> {
         let is_only_holder =
-            node.authority && !state.nodes.values().any(|other| other.authority && other.id != node.id);
+            node.holds_ca_key && !state.nodes.values().any(|other| other.holds_ca_key && other.id != node.id);
         if !is_only_holder {
             return Ok(());
         }
@@ -219,13 +221,13 @@ fn plan_releases<'a>(
 
         // The migration source has a complete copy, which resumes where it was paused.
         // That copy is gone if the source's daemon has restarted since.
-        let survives = |source: Owner| source.node != node && state.is_current(source);
-        let is_take_back = matches!(vm.phase, VmOwnershipPhase::Arriving { from, .. } if survives(from));
+        let survives = |source: Owner| source.node != node && state.is_current_incarnation(source);
+        let is_take_back = matches!(vm.phase, VmOwnershipPhase::SwitchedOver { from, .. } if survives(from));
         let operator = operator.to_owned();
         let command = if is_take_back {
             VmCommand::TakeBack { vm: vm.id, expect: vm.generation, operator }
         } else {
-            VmCommand::ReleaseLost { vm: vm.id, expect: vm.generation, operator }
+            VmCommand::ReleaseFromLostHost { vm: vm.id, expect: vm.generation, operator }
         };
         releases.push(VmRelease { vm: name, is_take_back, command: command.into() });
     }

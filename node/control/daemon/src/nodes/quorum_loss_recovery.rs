@@ -397,13 +397,13 @@ fn volume_loss(state: &ClusterState, volume: &Volume, gone: &BTreeSet<NodeId>) -
     let mut lost_in_sync = Vec::new();
     let mut surviving_stale = Vec::new();
     for (id, replica) in &volume.replicas {
-        // A replica that is `filling` was added empty and has never been in sync.
-        if !replica.is_healthy() || replica.filling {
+        // A replica that is `is_filling` was added empty and has never been in sync.
+        if !replica.is_healthy() || replica.is_filling {
             continue;
         }
         has_sound_replica = true;
 
-        let in_sync = volume.set.contains(id);
+        let in_sync = volume.in_sync.contains(id);
         let lost = state.node_of_replica(volume, *id).is_none_or(|node| gone.contains(&node));
         match (in_sync, lost) {
             (true, false) => return None,

@@ -155,7 +155,7 @@ fn view(state: &ClusterState, name: &str, channel: &NotifyChannel) -> NotifyChan
             NotifyTarget::Webhook { format: WebhookFormat::Teams, .. } => Some(pollux_api::WebhookFormat::Teams),
             NotifyTarget::Webhook { format: WebhookFormat::Discord, .. } => Some(pollux_api::WebhookFormat::Discord),
         },
-        pending: message::pending(state, channel.delivered).len() as u64,
+        pending: message::pending(state, channel.last_delivered_event).len() as u64,
         failure: channel.failure.clone(),
     }
 }

@@ -72,7 +72,7 @@ fn state_as_sender(cluster: &ClusterHandle) -> Option<Arc<ClusterState>> {
     let mut sender = (*cluster.consensus.leader().borrow())?;
     // Below this level the secrets are still in the log, so a witness can send too.
     if state.level >= HOST_SECRETS_SINCE && state.nodes.get(&sender)?.witness {
-        sender = state.hosts().map(|host| host.id).find(|host| !state.availability.down.contains(host))?;
+        sender = state.hosts().map(|host| host.id).find(|host| !state.recorded_availability.down.contains(host))?;
     }
     if sender == cluster.identity.node() { Some(state) } else { None }
 }
@@ -118,7 +118,7 @@ async fn serve(service: &NotificationService, name: String) -> String {
         // `delivered` is the number of the last event sent. It is committed only after the delivery, so a sender that
         // dies in between causes a repeated message, never a lost one. The same failure is not committed twice.
         if let Some((delivered, failure)) = attempt
-            && (delivered != channel.delivered || failure != channel.failure)
+            && (delivered != channel.last_delivered_event || failure != channel.failure)
         {
             if let Some(error) = &failure {
                 tracing::warn!(channel = name, error, "cannot deliver a notification");
@@ -159,12 +159,12 @@ async fn send_due(
 
     // The cursor, `delivered`, is the number of the last event that this channel has dealt with. The outbox decides
     // when the next message is due, and how many events it carries.
-    let mut items = message::pending(state, channel.delivered);
+    let mut items = message::pending(state, channel.last_delivered_event);
     let Some(count) = outbox.due(items.len(), now()) else {
         // Keeps the cursor among the retained events.
         // Some events cause no message, so the cursor could fall behind until the state drops the events after it.
-        let is_far_behind =
-            state.last_event.saturating_sub(channel.delivered) > ClusterLimits::at(state.level).events as u64 / 4;
+        let is_far_behind = state.last_event.saturating_sub(channel.last_delivered_event)
+            > ClusterLimits::at_level(state.level).events as u64 / 4;
         if items.is_empty() && is_far_behind {
             return Some((state.last_event, channel.failure.clone()));
         }
@@ -197,7 +197,7 @@ async fn send_due(
         }
         // A shorter message follows at once.
         Err(_) if attempt == Attempt::TooLong && count > 1 => None,
-        Err(error) => Some((channel.delivered, failure(error.to_string()))),
+        Err(error) => Some((channel.last_delivered_event, failure(error.to_string()))),
     }
 }
 

@@ -114,7 +114,7 @@ impl PeerRequestHandler for PeerService {
             let malformed =
                 |what: &str, error| tracing::warn!(peer = %node, %error, "another daemon sent a malformed {what}");
             match kind {
-                REPLICA => volumes.session(peer, &header, send, recv).await,
+                REPLICA => volumes.serve_session(peer, &header, send, recv).await,
                 CONSOLE => console::serve_peer(daemon.consoles.clone(), &header, recv, send).await,
                 SCREEN => screen::serve_peer(daemon.consoles.clone(), &header, recv, send).await,
                 VM_CONTROL => match cbor_record::decode::<ControlStreamHeader>(&header, EncodedSizeLimit::Control) {

@@ -106,7 +106,7 @@ async fn catch_up(cluster: &ClusterHandle, rpc: &RpcRequest) -> Result<(), RpcEr
     // Half of the RPC's time is left for the work itself.
     let (timeout_ms, _) = rpc.policy();
     let deadline = Duration::from_millis(READ_TIMEOUT_MS.min(timeout_ms / 2));
-    let Err(error) = cluster.consensus.linearizable(deadline).await else { return Ok(()) };
+    let Err(error) = cluster.consensus.linearizable_read(deadline).await else { return Ok(()) };
     // Such a handler acts without asking the log. The others may go on, since the log refuses any change that rests on
     // an outdated state.
     if required == RequiredState::Confirmed {
@@ -131,7 +131,7 @@ async fn dispatch(daemon: &Daemon, rpc: RpcRequest) -> Result<Bytes, RemoteError
         }
         RpcRequest::ConsoleLog(vm, from) => {
             let ConsoleLog { start, bytes } =
-                daemon.local.vms().and_then(|vms| vms.log(vm)).unwrap_or_default().since(from);
+                daemon.local.vms().and_then(|vms| vms.console_log(vm)).unwrap_or_default().since(from);
             for_peer(cbor_record::encode(&(start, bytes), EncodedSizeLimit::Control))
         }
         RpcRequest::RejectedRequests => {
@@ -179,7 +179,7 @@ async fn dispatch(daemon: &Daemon, rpc: RpcRequest) -> Result<Bytes, RemoteError
         }
         RpcRequest::Pin(volume, replica, moment) => {
             let volumes = for_peer(daemon.local.volumes().ok_or(RpcHandlerError::Starting))?;
-            let pinned = volumes.pin(volume, replica, moment).await;
+            let pinned = volumes.pin_for_snapshot(volume, replica, moment).await;
             json::<ask::Pin>(&for_peer(pinned))
         }
         RpcRequest::Snapshot(taking) => json::<ask::Snapshot>(&snapshots::take(&daemon.snapshots, taking).await),
@@ -246,9 +246,9 @@ fn local_vm_status(service: &LocalGuestService, vm: VmId) -> VmRuntimeStatus {
         comparison: service
             .local
             .vms()
-            .and_then(|vms| vms.comparison(vm))
+            .and_then(|vms| vms.verify_progress(vm))
             .map(|compared| views::comparison_view(&compared)),
-        cost: service.local.vms().and_then(|vms| vms.cost(vm)).map(|cost| views::cost_view(&cost)),
+        cost: service.local.vms().and_then(|vms| vms.epoch_stats(vm)).map(|cost| views::cost_view(&cost)),
     }
 }
 
@@ -281,7 +281,7 @@ fn stall_reason(service: &LocalGuestService, vm: VmId) -> Option<String> {
     if is_output_held(&service.local, vm) {
         return Some(OUTPUT_HELD.to_owned());
     }
-    let cost = service.local.vms()?.cost(vm).filter(|cost| cost.stalls_repeatedly)?;
+    let cost = service.local.vms()?.epoch_stats(vm).filter(|cost| cost.stalls_repeatedly)?;
     Some(format!("it stalls repeatedly, for up to {} ms", cost.stall_ms_max))
 }
 
@@ -337,7 +337,12 @@ async fn handle_sample(
     vm: VmId,
     to: NodeId,
 ) -> Result<MigrationForecastSample, RpcHandlerError> {
-    Ok(service.local.vms().ok_or(RpcHandlerError::Starting)?.sample(vm, &peer_address(&service.cluster, to)?).await?)
+    Ok(service
+        .local
+        .vms()
+        .ok_or(RpcHandlerError::Starting)?
+        .sample_for_forecast(vm, &peer_address(&service.cluster, to)?)
+        .await?)
 }
 
 /// Estimates the lockstep overhead of a local VM with `to` as its secondary.
@@ -359,7 +364,7 @@ async fn handle_grow(local: &LocalRuntime, vm: VmId, volume: VolumeId) -> Result
 }
 
 async fn handle_compare(local: &LocalRuntime, vm: VmId) -> Result<(), RpcHandlerError> {
-    Ok(local.vms().ok_or(RpcHandlerError::Starting)?.compare(vm).await?)
+    Ok(local.vms().ok_or(RpcHandlerError::Starting)?.verify_secondary(vm).await?)
 }
 
 fn peer_address(cluster: &ClusterHandle, node: NodeId) -> Result<PeerAddress, RpcHandlerError> {

@@ -46,8 +46,9 @@ impl StatusQuery<VolumeId> {
         volumes: impl IntoIterator<Item = &'a Volume>,
         down: &DownNodes,
     ) -> Self {
-        let writer =
-            |volume| state.writer(volume).filter(|writer| state.is_current(*writer) && !down.contains(&writer.node));
+        let writer = |volume| {
+            state.writer(volume).filter(|writer| state.is_current_incarnation(*writer) && !down.contains(&writer.node))
+        };
         Self::new(volumes.into_iter().filter_map(|volume| Some((writer(volume)?.node, volume.id))))
     }
 

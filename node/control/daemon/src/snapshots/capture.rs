@@ -1,7 +1,7 @@
 //! Taking a snapshot (docs/adr/0028).
 //!
 //! ```text
-//!   pause --> nodes pin their replicas --> resume --> Snapshot --> nodes clone --> KeepSnapshot
+//!   pause --> nodes pin their replicas --> resume --> Snapshot --> nodes clone --> FinishSnapshot
 //! ```
 //! Volumes that no VM runs with are held instead. While some nodes run an older version, there are no pins, and the
 //! pause lasts until the clones are made.
@@ -151,7 +151,7 @@ pub(crate) async fn hold(volumes: &NodeStorage, ids: &[VolumeId]) -> Result<Vec<
             // replicas are up to date.
             let flushed = perform(volume.disk(), DiskOp::Flush).await;
             let status = volumes.status(*id).unwrap_or_default();
-            let replicas_agree = status.replicas.iter().all(|replica| !replica.healthy || replica.missing == 0);
+            let replicas_agree = status.replicas.iter().all(|replica| !replica.healthy || replica.missing_bytes == 0);
             if flushed.is_ok() && replicas_agree {
                 break;
             }
@@ -181,7 +181,7 @@ fn sources(
         let volume =
             state.volumes.get(id).ok_or_else(|| ApiError::new(ErrorCode::VolumeNotFound, "the volume is gone"))?;
         let status = volumes.status(*id).unwrap_or_default();
-        let in_sync = status.replicas.iter().filter(|replica| replica.healthy && replica.missing == 0);
+        let in_sync = status.replicas.iter().filter(|replica| replica.healthy && replica.missing_bytes == 0);
         // `request.pools` are the pools whose file system can clone a file without copying its data (a reflink).
         let can_reflink =
             |id: &ReplicaId| volume.replicas.get(id).is_some_and(|replica| request.pools.contains(&replica.pool));
@@ -265,31 +265,37 @@ pub(crate) async fn wait_cloned(cluster: &ClusterHandle, volumes: &[VolumeId]) -
 /// Waits until each replica of these volumes is cloned, has failed, or is on a node that is down.
 pub(crate) async fn wait_settled(cluster: &ClusterHandle, volumes: &[VolumeId]) {
     let is_settled = |state: &ClusterState| {
-        let is_down = |pool| state.pools.get(&pool).is_none_or(|pool| state.availability.down.contains(&pool.node));
+        let is_down =
+            |pool| state.pools.get(&pool).is_none_or(|pool| state.recorded_availability.down.contains(&pool.node));
         let mut pending = volumes.iter().filter_map(|id| state.volumes.get(id)).flat_map(Volume::pending_replicas);
-        pending.all(|(_, replica)| replica.failed.is_some() || is_down(replica.pool))
+        pending.all(|(_, replica)| replica.failure.is_some() || is_down(replica.pool))
     };
     // It fails only if the daemon is stopping.
     let _ = cluster.consensus.watch().wait_for(|view| is_settled(&view.state)).await;
 }
 
 /// Confirms the clones that `state` has, and drops the others. Returns the position in the log.
-/// `made` has the new snapshots, whose replicas are the clones. A snapshot is usable only after this confirmation.
-async fn confirm_clones(cluster: &ClusterHandle, state: &ClusterState, made: &[VolumeId]) -> Result<u64, ApiError> {
+/// `created_replicas` has the new snapshots, whose replicas are the clones. A snapshot is usable only after this
+/// confirmation.
+async fn confirm_clones(
+    cluster: &ClusterHandle,
+    state: &ClusterState,
+    created_replicas: &[VolumeId],
+) -> Result<u64, ApiError> {
     let mut index = 0;
-    for id in made {
+    for id in created_replicas {
         let deleted = || ApiError::new(ErrorCode::SnapshotNotFound, "the snapshot was deleted meanwhile");
         let volume = state.volumes.get(id).ok_or_else(deleted)?;
         let healthy = volume.replicas.iter().filter(|(_, replica)| replica.is_healthy());
-        let made: BTreeSet<ReplicaId> = healthy.map(|(id, _)| *id).collect();
+        let created_replicas: BTreeSet<ReplicaId> = healthy.map(|(id, _)| *id).collect();
         // No replica was cloned. A node's own reason says more than the log's refusal would.
-        if made.is_empty()
+        if created_replicas.is_empty()
             && let Some(error) = clone_failure(state, volume)
         {
             return Err(error);
         }
 
-        let command = VolumeCommand::KeepSnapshot { volume: *id, made };
+        let command = VolumeCommand::FinishSnapshot { volume: *id, created_replicas };
         (_, index) = cluster.propose_for_index(command.into()).await?;
     }
     Ok(index)
@@ -297,7 +303,7 @@ async fn confirm_clones(cluster: &ClusterHandle, state: &ClusterState, made: &[V
 
 /// The reason why a node could not copy a volume, if one has said so.
 fn clone_failure(state: &ClusterState, snapshot: &Volume) -> Option<ApiError> {
-    let (place, reason) = snapshot.replicas.values().find_map(|copy| Some((copy.pool, copy.failed.as_ref()?)))?;
+    let (place, reason) = snapshot.replicas.values().find_map(|copy| Some((copy.pool, copy.failure.as_ref()?)))?;
     Some(creation_error(&snapshot.name, &state.pool_location(place), reason))
 }
 

@@ -82,7 +82,7 @@ pub(crate) fn plan_data_loss(
     down: &DownNodes,
 ) -> Result<DataLossPlan, ApiError> {
     let is_nvram = |volume: &Volume| {
-        let user = volume.user.and_then(|vm| state.vms.get(&vm));
+        let user = volume.attached_vm.and_then(|vm| state.vms.get(&vm));
         user.is_some_and(|vm| [vm.spec.firmware(), vm.spec.tpm()].contains(&Some(volume.id)))
     };
 
@@ -145,7 +145,7 @@ impl AbandonLostDataPlanner<'_> {
     /// is one, and is deleted otherwise.
     fn abandon_volume(&mut self, id: VolumeId) -> Result<(), ApiError> {
         let Some(volume) = self.state.volumes.get(&id).cloned() else { return Ok(()) };
-        let user = volume.user.and_then(|vm| self.state.vms.get(&vm)).cloned();
+        let user = volume.attached_vm.and_then(|vm| self.state.vms.get(&vm)).cloned();
         if let Some(vm) = &user {
             self.cancel_pending_start(vm)?;
         }
@@ -178,11 +178,11 @@ impl AbandonLostDataPlanner<'_> {
 
     fn accept_stale_replica(&mut self, volume: &Volume, replica: ReplicaId) -> Result<(), ApiError> {
         let place = self.state.replica_location(volume, replica);
-        self.step(VolumeCommand::AcceptReplica {
+        self.step(VolumeCommand::ForceStaleReplica {
             volume: volume.id,
             replica,
             expect: volume.generation,
-            version: volume.version,
+            version: volume.set_version,
             operator: self.operator.to_owned(),
         })?;
         self.plan.stale_copy.push(format!("{} ({place})", volume.name));
@@ -243,8 +243,8 @@ fn stale_copy(
     // count.
     let mut copies = Vec::new();
     for (&id, replica) in &volume.replicas {
-        let in_sync = volume.set.contains(&id);
-        let was_in_sync = replica.is_created && !replica.filling;
+        let in_sync = volume.in_sync.contains(&id);
+        let was_in_sync = replica.is_created && !replica.is_filling;
         if other_node(id).is_some() && (in_sync || was_in_sync) {
             let recency = (in_sync, views::left_sync_at(state, volume, id));
             copies.push((recency, id, replica));
@@ -258,7 +258,7 @@ fn stale_copy(
     let name = &volume.name;
     let place = state.pool_location(replica.pool);
     let down_host = other_node(id).filter(|host| down.contains(host)).map(|host| state.node_name(host));
-    let reason = match (&replica.failed, down_host) {
+    let reason = match (&replica.failure, down_host) {
         (Some(reason), _) => format!("cannot be used ({})", state.resolve_ids(reason)),
         (None, Some(host)) => format!("cannot be reached, because {host} is down"),
         (None, None) if !replica.is_created => "is still being created".to_owned(),
@@ -289,7 +289,7 @@ mod tests {
     fn the_last_complete_copy_and_the_older_one_are_found() {
         let (mut state, healthy) = mirrored_volume();
         assert_eq!(only_on(&state, NodeId(1)).count(), 0, "n2 has everything, too");
-        let last = Volume { set: [ReplicaId(1)].into(), ..healthy };
+        let last = Volume { in_sync: [ReplicaId(1)].into(), ..healthy };
         state.volumes.insert(last.id, last.clone());
         let only = |node| only_on(&state, NodeId(node)).map(|volume| volume.name.as_str()).collect::<Vec<_>>();
         assert_eq!((only(1), only(2)), (vec!["data"], Vec::new()));
@@ -297,7 +297,7 @@ mod tests {
         let found = stale_copy(&state, &last, NodeId(1), &DownNodes::from([NodeId(1)])).expect("n2 is up");
         assert_eq!(found, Some(ReplicaId(2)));
         let mut filling = last;
-        filling.replicas.get_mut(&ReplicaId(2)).expect("it").filling = true;
+        filling.replicas.get_mut(&ReplicaId(2)).expect("it").is_filling = true;
         assert_eq!(stale_copy(&state, &filling, NodeId(1), &DownNodes::new()), Ok(None), "half of it");
     }
 
@@ -307,12 +307,12 @@ mod tests {
         let refused = |volume: &Volume, down: &DownNodes| {
             stale_copy(&state, volume, NodeId(1), down).expect_err("it may come back")
         };
-        let last = Volume { set: [ReplicaId(1)].into(), ..healthy.clone() };
+        let last = Volume { in_sync: [ReplicaId(1)].into(), ..healthy.clone() };
         let away = refused(&last, &DownNodes::from([NodeId(1), NodeId(2)]));
         let command = format!("`pollux volume replica remove data {}`", state.pool_location(PoolId(2)));
         assert!(away.todo.contains(&command), "{away:?}");
         for mut volume in [last, healthy] {
-            volume.replicas.get_mut(&ReplicaId(2)).expect("it").failed = Some("it is not mounted".into());
+            volume.replicas.get_mut(&ReplicaId(2)).expect("it").failure = Some("it is not mounted".into());
             let failed = refused(&volume, &DownNodes::from([NodeId(1)]));
             assert!(failed.message.contains("it is not mounted"), "{failed:?}");
         }

@@ -31,7 +31,9 @@ async fn retry_until_notified(service: VolumeService, volume: VolumeId) {
     loop {
         // A migration or failover may have changed the owner since the last attempt.
         let state = service.cluster.applied();
-        let Some(vm) = state.volumes.get(&volume).and_then(|volume| state.vms.get(&volume.user?)) else { return };
+        let Some(vm) = state.volumes.get(&volume).and_then(|volume| state.vms.get(&volume.attached_vm?)) else {
+            return;
+        };
         let Some(owner) = vm.phase.owner() else { return };
 
         let Err(why) = service.peers.grow_disk(owner.node, vm.id, volume).await else { return };

@@ -50,7 +50,7 @@ pub(crate) async fn wait_for_replicas(cluster: &ClusterHandle, volume: VolumeId)
         return Err(ApiError::new(ErrorCode::ConcurrentModification, message));
     };
 
-    let failure = volume.replicas.values().find_map(|replica| Some((replica.pool, replica.failed.as_ref()?)));
+    let failure = volume.replicas.values().find_map(|replica| Some((replica.pool, replica.failure.as_ref()?)));
     if let Some((pool, reason)) = failure {
         let pool = state.pool_location(pool);
         let message = format!("its replica in {pool} cannot be created: {reason}");
@@ -69,7 +69,7 @@ async fn wait_created(cluster: &ClusterHandle, volumes: &[VolumeId], ms_max: u64
     let mut applied = cluster.consensus.watch();
     let is_settled = |state: &ClusterState| {
         let pending = || volumes.iter().filter_map(|id| state.volumes.get(id)).flat_map(Volume::pending_replicas);
-        pending().next().is_none() || pending().any(|(_, replica)| replica.failed.is_some())
+        pending().next().is_none() || pending().any(|(_, replica)| replica.failure.is_some())
     };
     let settled = applied.wait_for(|view| is_settled(&view.state));
     // The caller checks the state.
@@ -100,7 +100,7 @@ async fn delete(cluster: &ClusterHandle, volume: VolumeId, deletion: Deletion) -
         let state = cluster.applied();
         let known = state.volumes.get(&volume);
         // A VM has it, so it is no leftover, and may hold the guest's data.
-        if known.is_some_and(|known| known.user.is_some()) {
+        if known.is_some_and(|known| known.attached_vm.is_some()) {
             return true;
         }
 

@@ -26,15 +26,15 @@ pub(super) fn copy_progress<'a>(
 
 impl From<VolumeStatus> for LiveVolumeStatus {
     fn from(status: VolumeStatus) -> Self {
-        let trouble = status.current_error().or_else(|| status.stopped.map(|reason| reason.to_string()));
+        let trouble = status.current_error().or_else(|| status.stop_reason.map(|reason| reason.to_string()));
         let replicas = status.replicas.into_iter().map(|replica| LiveReplicaStatus {
             id: replica.id.0,
             sound: replica.healthy,
             reached: replica.reachable,
-            lacks: replica.missing,
-            copied: replica.copied,
+            lacks: replica.missing_bytes,
+            copied: replica.copied_bytes,
             why: replica.last_error,
         });
-        Self { replicas: replicas.collect(), open: status.pending as u64, trouble }
+        Self { replicas: replicas.collect(), open: status.pending_requests as u64, trouble }
     }
 }

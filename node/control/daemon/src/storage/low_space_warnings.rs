@@ -31,7 +31,7 @@ pub(crate) fn failed_pool_problems(state: &ClusterState, reports: &[PoolUsage]) 
     for PoolUsage { pool, space } in reports {
         let Err(why) = space else { continue };
         let mut replicas = state.volumes_in(*pool).flat_map(|volume| volume.replicas.values());
-        if replicas.any(|replica| replica.pool == *pool && replica.failed.is_some()) {
+        if replicas.any(|replica| replica.pool == *pool && replica.failure.is_some()) {
             continue;
         }
 
@@ -106,10 +106,10 @@ fn pool_problem(state: &ClusterState, spaces: &SpaceByPool, pool: &Pool, short: 
 /// a replica that has space.
 fn vms_that_would_pause<'a>(state: &'a ClusterState, volumes: &[&Volume], short: &BTreeSet<PoolId>) -> Vec<&'a str> {
     let would_stall = |volume: &Volume| {
-        volume.set.iter().all(|id| volume.replicas.get(id).is_some_and(|replica| short.contains(&replica.pool)))
+        volume.in_sync.iter().all(|id| volume.replicas.get(id).is_some_and(|replica| short.contains(&replica.pool)))
     };
     let users: BTreeSet<VmId> =
-        volumes.iter().filter(|volume| would_stall(volume)).filter_map(|volume| volume.user).collect();
+        volumes.iter().filter(|volume| would_stall(volume)).filter_map(|volume| volume.attached_vm).collect();
     let running = users.iter().filter_map(|vm| state.vms.get(vm)).filter(|vm| vm.phase.owner().is_some());
     running.map(|vm| vm.spec.name.as_str()).collect()
 }
@@ -122,8 +122,9 @@ fn suggest_migration(state: &ClusterState, spaces: &SpaceByPool, pool: &Pool, wi
         let (id, _) = volume.replicas.iter().find(|(_, replica)| replica.pool == pool.id)?;
         sizes.get(id).copied()
     };
-    let movable =
-        within.iter().filter(|volume| volume.snapshot.is_none() && volume.moving.is_none() && !volume.incomplete);
+    let movable = within
+        .iter()
+        .filter(|volume| volume.snapshot.is_none() && volume.migration.is_none() && !volume.import_incomplete);
     let mut movable: Vec<(u64, &Volume)> = movable.filter_map(|volume| Some((size(volume)?, *volume))).collect();
     movable.sort_by_key(|(bytes, _)| Reverse(*bytes));
 
@@ -151,7 +152,15 @@ mod tests {
 
     fn space(free: u64, replicas: &[(u64, u64)]) -> PoolCapacity {
         let replicas = replicas.iter().map(|(id, bytes)| (ReplicaId(*id), *bytes)).collect();
-        PoolCapacity { size: 100 << 30, free, used: 0, file_max: None, in_memory: false, shares: false, replicas }
+        PoolCapacity {
+            size: 100 << 30,
+            free,
+            used: 0,
+            volume_bytes_max: None,
+            in_memory: false,
+            supports_snapshots: false,
+            replicas,
+        }
     }
 
     #[test]
@@ -175,7 +184,7 @@ mod tests {
     fn pool_without_replicas_is_not_reported() {
         let mut state = mirrored_volume().0;
         assert!(capacity_problems(&state, &[(PoolId(3), space(0, &[]))].into()).is_empty());
-        let nowhere = Volume { set: BTreeSet::new(), replicas: BTreeMap::new(), ..mirrored_volume().1 };
+        let nowhere = Volume { in_sync: BTreeSet::new(), replicas: BTreeMap::new(), ..mirrored_volume().1 };
         state.volumes.insert(nowhere.id, nowhere);
         assert!(capacity_problems(&state, &[(PoolId(1), space(0, &[]))].into()).is_empty());
     }

@@ -45,7 +45,7 @@ fn volume_sample(view: VolumeView, compared: Option<&ReplicaComparisonSummary>) 
         out_of_sync_bytes: view.replicas.iter().filter_map(|replica| replica.lacks_bytes).fold(0, u64::saturating_add),
         open: view.open_requests.unwrap_or_default(),
         has_error: view.trouble.is_some(),
-        differing_bytes: compared.map_or(0, |summary| summary.differs.iter().map(|mismatch| mismatch.bytes).sum()),
+        differing_bytes: compared.map_or(0, |summary| summary.mismatches.iter().map(|mismatch| mismatch.bytes).sum()),
         compared_at: compared.map_or(0, |summary| summary.at),
         size: view.size_bytes,
         name: view.name,

@@ -106,7 +106,12 @@ async fn plan_volumes(
             Ok(VolumeMigrationAction::Migrate(from, pool)) => {
                 view.from = Some(state.replica_location(volume, from));
                 view.to = place(pool);
-                plan.migrations.push(VolumeMigratingWithVm { volume: volume.id, from, pool, version: volume.version });
+                plan.migrations.push(VolumeMigratingWithVm {
+                    volume: volume.id,
+                    from,
+                    pool,
+                    version: volume.set_version,
+                });
             }
             Err(blocker) => plan.blockers.push(blocker),
         }
@@ -132,7 +137,8 @@ async fn usage(
     let being_copied =
         migrations.iter().flat_map(|migration| unfinished_copies(state, migration.pool)).map(|(volume, _)| volume);
     // The space that a volume's authority occupies is the estimate for its copy, so that node is asked too.
-    let sources = to_copy.chain(being_copied).filter_map(|volume| state.node_of_replica(volume, volume.authority));
+    let sources =
+        to_copy.chain(being_copied).filter_map(|volume| state.node_of_replica(volume, volume.authoritative_replica));
     let nodes = sources.chain([to]).collect();
     usage_on(peers, &nodes).await
 }
@@ -140,7 +146,7 @@ async fn usage(
 /// The replicas in `pool` that are still being filled, each with its volume.
 fn unfinished_copies(state: &ClusterState, pool: PoolId) -> impl Iterator<Item = (&Volume, ReplicaId)> {
     state.volumes_in(pool).filter_map(move |volume| {
-        let (id, _) = volume.replicas.iter().find(|(_, replica)| replica.pool == pool && replica.filling)?;
+        let (id, _) = volume.replicas.iter().find(|(_, replica)| replica.pool == pool && replica.is_filling)?;
         Some((volume, *id))
     })
 }
@@ -156,7 +162,7 @@ impl StorageMigrationPlan {
             let Some(volume) = state.volumes.get(&migration.volume) else { continue };
             // Volumes are sparse, so a copy needs about the space that the authority occupies. If unknown, it counts as
             // 0.
-            let bytes = taken.get(&volume.authority).copied();
+            let bytes = taken.get(&volume.authoritative_replica).copied();
             *needed.entry(migration.pool).or_default() += bytes.unwrap_or_default();
             if let Some(view) = self.disks.iter_mut().find(|view| view.volume == volume.name) {
                 view.copy_bytes = bytes;
@@ -169,8 +175,9 @@ impl StorageMigrationPlan {
 
             // The free space still includes what running copies have yet to write.
             let occupied = |replica: ReplicaId| taken.get(&replica).copied().unwrap_or_default();
-            let unwritten =
-                |(volume, replica): (&Volume, _)| occupied(volume.authority).saturating_sub(occupied(replica));
+            let unwritten = |(volume, replica): (&Volume, _)| {
+                occupied(volume.authoritative_replica).saturating_sub(occupied(replica))
+            };
             let reserved: u64 = unfinished_copies(state, pool).map(unwritten).sum();
 
             let reason = match reported {
@@ -215,7 +222,7 @@ fn choose_action(
     };
     let at_source = replicas_on(from).next();
 
-    if let Some(in_sync) = replicas_on(to).find(|id| volume.set.contains(id)) {
+    if let Some(in_sync) = replicas_on(to).find(|id| volume.in_sync.contains(id)) {
         // `--with-storage` asks for the data to leave the source. The target has a replica already, so the source's
         // would stay.
         if options.storage == MigrationStorageMode::With
@@ -246,7 +253,7 @@ fn choose_action(
         )));
     }
     // A volume has only one storage migration at a time.
-    if let Some(moving) = &volume.moving {
+    if let Some(moving) = &volume.migration {
         return Err(blocker(format!(
             "operation {} is migrating a replica of volume {name}; wait for it, or cancel it",
             moving.op
@@ -254,7 +261,7 @@ fn choose_action(
     }
 
     // The new replica replaces the source's. If the VM uses the volume over the network, it replaces the authority.
-    let replaced = at_source.unwrap_or(volume.authority);
+    let replaced = at_source.unwrap_or(volume.authoritative_replica);
     let current_pool = volume.replicas.get(&replaced).and_then(|replica| state.pools.get(&replica.pool));
     match choose_pool(state, to, options.pool.as_deref(), current_pool.map(|pool| pool.name.as_str())) {
         Ok(pool) => Ok(VolumeMigrationAction::Migrate(replaced, pool)),
@@ -344,8 +351,8 @@ mod tests {
         assert_blocked(&volume(&[1, 3], &[1, 3]), &with, &["n1:fast would stay on n1", "--with-storage"]);
         let other = StorageMigrationOptions { pool: Some("huge".into()), ..StorageMigrationOptions::default() };
         assert_blocked(&volume(&[1], &[1]), &other, &["no pool huge", "fast, slow"]);
-        let moving = StorageMigration { op: OpId([7; 16]), from: ReplicaId(1), to: ReplicaId(2), kept: None };
-        assert_blocked(&Volume { moving: Some(moving), ..volume(&[1, 2], &[1]) }, &auto, &["cancel it"]);
+        let moving = StorageMigration { op: OpId([7; 16]), from: ReplicaId(1), to: ReplicaId(2), verified: None };
+        assert_blocked(&Volume { migration: Some(moving), ..volume(&[1, 2], &[1]) }, &auto, &["cancel it"]);
 
         let mut state = cluster();
         state.pools.retain(|_, pool| pool.node != N3);
@@ -365,7 +372,7 @@ mod tests {
         let mut replicas = vec![(ReplicaId(1), 700 << 20)];
         for other in others {
             state.volumes.insert(other.id, other.clone());
-            replicas.push((other.authority, 500 << 20));
+            replicas.push((other.authoritative_replica, 500 << 20));
         }
         let space = |free, replicas| Ok(PoolCapacity { size: 10_000 << 20, free, replicas, ..PoolCapacity::default() });
         let mut usage = vec![PoolUsage { pool: PoolId(1), space: space(0, replicas) }];
@@ -393,7 +400,7 @@ mod tests {
         assert_eq!(plan_copy(Some(1_700), &[], true).blockers[0].what, "pool n3:fast would be more than 90 % full");
 
         let mut arriving = Volume { id: VolumeId(2), name: "logs".into(), ..volume(&[2, 3], &[2]) };
-        arriving.replicas.get_mut(&ReplicaId(3)).expect("it is there").filling = true;
+        arriving.replicas.get_mut(&ReplicaId(3)).expect("it is there").is_filling = true;
         assert_eq!(plan_copy(Some(2_200), std::slice::from_ref(&arriving), true).blockers.len(), 1);
         assert!(plan_copy(Some(2_201), &[arriving], true).blockers.is_empty());
     }

@@ -150,13 +150,13 @@ impl VolumeService {
             None => only_replica(&state, volume)?,
         };
 
-        let command = VolumeCommand::BeginVolumeMove {
+        let command = VolumeCommand::BeginStorageMigration {
             volume: volume.id,
             from,
             pool: to.id,
-            keep_ms: request.keep_ms,
+            retention_ms: request.keep_ms,
             // The log refuses the migration if the volume's replicas have changed since this lookup.
-            version: volume.version,
+            version: volume.set_version,
             bandwidth: request.bandwidth,
         };
         let (id, _) = self.cluster.propose(command.into()).await?;
@@ -167,7 +167,7 @@ impl VolumeService {
         let state = self.cluster.current_state().await;
         let volume = find_volume(&state, name)?;
         let pool = find_pool(&state, &request.pool)?;
-        let command = VolumeCommand::AddReplica { volume: volume.id, pool: pool.id, version: volume.version };
+        let command = VolumeCommand::AddReplica { volume: volume.id, pool: pool.id, version: volume.set_version };
         self.cluster.propose(command.into()).await?;
         self.volume(name).await
     }
@@ -176,7 +176,7 @@ impl VolumeService {
         let state = self.cluster.current_state().await;
         let volume = find_volume(&state, name)?;
         let replica = find_replica(&state, volume, place)?;
-        let command = VolumeCommand::RemoveReplica { volume: volume.id, replica, version: volume.version };
+        let command = VolumeCommand::RemoveReplica { volume: volume.id, replica, version: volume.set_version };
         self.cluster.propose(command.into()).await?;
         self.volume(name).await
     }
@@ -239,7 +239,7 @@ impl VolumeService {
         });
         let replies = futures::future::join_all(queries).await;
 
-        let targets: BTreeSet<u64> = migrating().filter_map(|volume| Some(volume.moving?.to.0)).collect();
+        let targets: BTreeSet<u64> = migrating().filter_map(|volume| Some(volume.migration?.to.0)).collect();
         let (sent_bytes, left) = live_status::copy_progress(replies.iter().flatten().flatten(), &targets);
         // The view is that of a VM migration, which counts the remainder in memory pages.
         let pages_left = left.div_ceil(pollux_wire::limits::PAGE_BYTES as u64);

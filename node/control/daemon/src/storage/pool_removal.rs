@@ -44,7 +44,8 @@ fn snapshot_replica_removals(state: &ClusterState, pool: PoolId, down: &DownNode
     for volume in state.volumes_in(pool).filter(|volume| volume.snapshot.is_some()) {
         let Some((&replica, _)) = volume.replicas.iter().find(|(_, replica)| replica.pool == pool) else { continue };
         if has_other_sound_replica(state, volume, replica, down) {
-            removals.push(VolumeCommand::RemoveReplica { volume: volume.id, replica, version: volume.version }.into());
+            removals
+                .push(VolumeCommand::RemoveReplica { volume: volume.id, replica, version: volume.set_version }.into());
         } else {
             irreplaceable.push(volume.name.as_str());
         }
@@ -63,6 +64,6 @@ fn snapshot_replica_removals(state: &ClusterState, pool: PoolId, down: &DownNode
 fn has_other_sound_replica(state: &ClusterState, volume: &Volume, lost: ReplicaId, down: &DownNodes) -> bool {
     volume.replicas.iter().any(|(id, replica)| {
         let is_up = state.node_of_replica(volume, *id).is_some_and(|node| !down.contains(&node));
-        *id != lost && volume.set.contains(id) && replica.is_healthy() && is_up
+        *id != lost && volume.in_sync.contains(id) && replica.is_healthy() && is_up
     })
 }

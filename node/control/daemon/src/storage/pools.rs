@@ -45,7 +45,7 @@ pub(crate) async fn check_size(service: &VolumeService, pools: &[PoolId], size: 
     let reports = usage_on(&service.peers, &nodes).await.into_iter().filter(|usage| pools.contains(&usage.pool));
     for PoolUsage { pool, space } in reports {
         if let Ok(space) = space
-            && let Some(max) = space.file_max
+            && let Some(max) = space.volume_bytes_max
             && max < size
         {
             let place = state.pool_location(pool);
@@ -83,7 +83,7 @@ pub(crate) async fn add_local_pool(
     let volumes = service.local.volumes().cloned().ok_or_else(starting_error)?;
 
     // This brings the state up to date. Without a quorum the local state will do, since the log checks again.
-    if let Err(error) = service.cluster.consensus.linearizable(Duration::from_millis(READ_MS_MAX)).await {
+    if let Err(error) = service.cluster.consensus.linearizable_read(Duration::from_millis(READ_MS_MAX)).await {
         tracing::debug!(%error, "validating the pool against local state");
     }
     let state = service.cluster.applied();
@@ -102,7 +102,7 @@ pub(crate) async fn add_local_pool(
         other => {
             // The directory is given up even after an unknown outcome. If the pool was added after all, it is remounted
             // once that is applied.
-            tokio::task::spawn_blocking(move || volumes.unclaim(&name));
+            tokio::task::spawn_blocking(move || volumes.unclaim_pool(&name));
             let (outcome, _) = other?;
             Err(ApiError::internal(format!("unexpected outcome of adding a pool: {outcome:?}")))
         }
@@ -119,10 +119,10 @@ async fn claim_directory(
     let (sender, reply) = oneshot::channel();
     let directory = PathBuf::from(path);
     tokio::task::spawn_blocking(move || {
-        let claimed = volumes.claim(&name, &directory);
+        let claimed = volumes.claim_pool(&name, &directory);
         if let Err(Ok(_)) = sender.send(claimed) {
             // The storage hung, and the caller no longer waits.
-            volumes.unclaim(&name);
+            volumes.unclaim_pool(&name);
         }
     });
 

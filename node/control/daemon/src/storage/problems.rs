@@ -54,8 +54,8 @@ pub(crate) fn volume_problem(
     let (place, first) = faults.first()?;
     let all = state.wanted_replicas(volume);
     let name = &volume.name;
-    // A replica is usable if it is in the in-sync set (`set`), has not failed, and its node is up.
-    let is_usable = |id: &&ReplicaId| volume.set.contains(id) && fault(state, volume, **id, down).is_none();
+    // A replica is usable if it is in the in-sync set (`in_sync`), has not failed, and its node is up.
+    let is_usable = |id: &&ReplicaId| volume.in_sync.contains(id) && fault(state, volume, **id, down).is_none();
     let usable = volume.replicas.keys().filter(is_usable).count();
     let details: Vec<String> = faults.iter().map(|(place, fault)| fault.describe(place)).collect();
     let details = details.join("; ");
@@ -93,10 +93,10 @@ pub(crate) fn volume_problem(
 
 /// The location of the reachable replica that was in sync last, and so lacks the fewest writes.
 fn newest_stale_copy(state: &ClusterState, volume: &Volume, down: &DownNodes) -> Option<String> {
-    // A `filling` replica was added empty and has never been in sync, so it is no complete copy of any moment.
+    // A `is_filling` replica was added empty and has never been in sync, so it is no complete copy of any moment.
     let behind = volume.replicas.iter().filter(|(id, replica)| {
-        !volume.set.contains(id)
-            && !replica.filling
+        !volume.in_sync.contains(id)
+            && !replica.is_filling
             && matches!(fault(state, volume, **id, down), Some(ReplicaUnusableReason::Behind))
     });
     let (_, newest) = behind.max_by_key(|(id, _)| views::left_sync_at(state, volume, **id))?;
@@ -141,9 +141,10 @@ impl<'a> PoolReports<'a> {
 /// The problem of an import that ended before the volume was complete.
 fn interrupted_import(state: &ClusterState, volume: &Volume) -> Option<Problem> {
     // A running import holds the volume. A hold of an earlier incarnation means that its daemon has exited.
-    let is_active =
-        volume.holder.is_some_and(|hold| hold.purpose == VolumeHoldPurpose::Import && state.is_current(hold.owner));
-    if !volume.incomplete || is_active {
+    let is_active = volume
+        .hold
+        .is_some_and(|hold| hold.purpose == VolumeHoldPurpose::Import && state.is_current_incarnation(hold.owner));
+    if !volume.import_incomplete || is_active {
         return None;
     }
     let name = &volume.name;
@@ -159,7 +160,7 @@ fn interrupted_import(state: &ClusterState, volume: &Volume) -> Option<Problem> 
 /// fault.
 fn fault(state: &ClusterState, volume: &Volume, id: ReplicaId, down: &DownNodes) -> Option<ReplicaUnusableReason> {
     let replica = volume.replicas.get(&id)?;
-    if let Some(reason) = &replica.failed {
+    if let Some(reason) = &replica.failure {
         return Some(ReplicaUnusableReason::Failed(state.resolve_ids(reason)));
     }
     let node = state.node_of_replica(volume, id)?;
@@ -168,8 +169,8 @@ fn fault(state: &ClusterState, volume: &Volume, id: ReplicaId, down: &DownNodes)
     }
 
     // The incomplete target of a storage migration is not a fault, and a missing replica will be made in a moment.
-    let is_target = volume.moving.is_some_and(|moving| moving.to == id);
-    let is_behind = replica.is_created && !is_target && !volume.set.contains(&id);
+    let is_target = volume.migration.is_some_and(|moving| moving.to == id);
+    let is_behind = replica.is_created && !is_target && !volume.in_sync.contains(&id);
     is_behind.then_some(ReplicaUnusableReason::Behind)
 }
 
@@ -238,7 +239,7 @@ mod tests {
         let down = DownNodes::from([NodeId(2)]);
         assert!(volume_problems(&state, &down, &[]).is_empty(), "it is reported with its host");
 
-        let behind = Volume { set: BTreeSet::from([ReplicaId(1)]), ..healthy.clone() };
+        let behind = Volume { in_sync: BTreeSet::from([ReplicaId(1)]), ..healthy.clone() };
         let problem = problem_of(&behind, &[]).expect("one is behind");
         assert!(problem.what.contains("lacks writes") && problem.todo.starts_with("none, "), "{problem:?}");
         let full = PoolCapacity { size: 1 << 30, free: 4096, ..PoolCapacity::default() };
@@ -256,7 +257,7 @@ mod tests {
         assert!(problem.todo.starts_with("repair "), "{problem:?}");
 
         let mut failed = healthy.clone();
-        failed.replicas.get_mut(&ReplicaId(2)).expect("it").failed = Some("its log is torn".into());
+        failed.replicas.get_mut(&ReplicaId(2)).expect("it").failure = Some("its log is torn".into());
         let torn = problem_of(&failed, &[]).expect("one failed");
         assert!(torn.what.contains("its log is torn") && torn.todo.contains("replica remove data"), "{torn:?}");
 
@@ -267,8 +268,8 @@ mod tests {
     #[test]
     fn interrupted_import_is_reported() {
         let owner = Owner { node: NodeId(1), incarnation: Incarnation(4) };
-        let holder = Some(OfflineVolumeHold { owner, purpose: VolumeHoldPurpose::Import, since: 0 });
-        let half = Volume { incomplete: true, holder, ..mirrored_volume().1 };
+        let hold = Some(OfflineVolumeHold { owner, purpose: VolumeHoldPurpose::Import, since: 0 });
+        let half = Volume { import_incomplete: true, hold, ..mirrored_volume().1 };
         let problem = problem_of(&half, &[]).expect("that incarnation has ended");
         assert!(problem.what.contains("never finished") && problem.todo.contains("volume delete data"), "{problem:?}");
     }

@@ -42,7 +42,7 @@ fn newest(reports: impl Iterator<Item = Vec<(VolumeId, ReplicaComparisonSummary)
 /// The API's view of a result, without replicas that no longer exist.
 pub(super) fn view(state: &ClusterState, volume: &Volume, compared: &ReplicaComparisonSummary) -> ComparedView {
     let existing =
-        compared.differs.iter().filter(|mismatch| volume.replicas.contains_key(&ReplicaId(mismatch.replica)));
+        compared.mismatches.iter().filter(|mismatch| volume.replicas.contains_key(&ReplicaId(mismatch.replica)));
     let differs = existing.map(|mismatch| DifferingReplica {
         place: state.replica_location(volume, ReplicaId(mismatch.replica)),
         bytes: mismatch.bytes,
@@ -50,9 +50,9 @@ pub(super) fn view(state: &ClusterState, volume: &Volume, compared: &ReplicaComp
     });
     ComparedView {
         at: compared.at,
-        by: compared.by.clone(),
-        whole: compared.whole,
-        left_out_bytes: compared.left_out,
+        by: compared.kind.clone(),
+        whole: compared.is_complete,
+        left_out_bytes: compared.skipped_bytes,
         differs: differs.collect(),
     }
 }
@@ -73,7 +73,7 @@ fn scrub_problem(state: &ClusterState, volume: &Volume, compared: &ReplicaCompar
     };
     let reports = differs.iter().map(describe).collect::<Vec<_>>().join("; ");
     let name = &volume.name;
-    let authority = state.replica_location(volume, volume.authority);
+    let authority = state.replica_location(volume, volume.authoritative_replica);
     let what = format!("volume {name}: replicas differ from the authority {authority}: {reports}; found by {by}");
     let hint = format!(
         "check the disks of these replicas; then run `pollux volume verify {name} --repair`, or, if the disk of \
@@ -92,7 +92,13 @@ mod tests {
     fn compared(at: u64, differs: &[u64]) -> ReplicaComparisonSummary {
         let differs =
             differs.iter().map(|replica| ReplicaMismatchSummary { replica: *replica, bytes: 65_536, first: 4_096 });
-        ReplicaComparisonSummary { at, by: "scrub".into(), whole: true, left_out: 0, differs: differs.collect() }
+        ReplicaComparisonSummary {
+            at,
+            kind: "scrub".into(),
+            is_complete: true,
+            skipped_bytes: 0,
+            mismatches: differs.collect(),
+        }
     }
 
     #[test]

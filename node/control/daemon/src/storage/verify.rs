@@ -28,8 +28,8 @@ impl VolumeService {
         let volume = find_volume(&state, name)?;
         // A hold reserves the volume for a job instead of a VM. An import, an export or a snapshot cannot be
         // interrupted. A hold of an earlier incarnation does not count.
-        if let Some(hold) = volume.holder
-            && state.is_current(hold.owner)
+        if let Some(hold) = volume.hold
+            && state.is_current_incarnation(hold.owner)
             && !hold.purpose.is_preemptible()
         {
             let node = state.name_of(hold.owner.node).unwrap_or_default();
@@ -39,7 +39,7 @@ impl VolumeService {
         }
 
         // A writer whose daemon has restarted since no longer has the volume open.
-        let writer = state.writer(volume).filter(|writer| state.is_current(*writer));
+        let writer = state.writer(volume).filter(|writer| state.is_current_incarnation(*writer));
         if writer.is_none() {
             self.cluster.reject_on_witness("compare replicas")?;
             // This node needs a hold on the volume, which requires a quorum.
@@ -126,8 +126,8 @@ fn initial_view(
     let replica = |id: &ReplicaId| VerifiedReplica {
         id: id.0,
         place: state.replica_location(volume, *id),
-        authority: volume.authority == *id,
-        compared: volume.set.contains(id),
+        authority: volume.authoritative_replica == *id,
+        compared: volume.in_sync.contains(id),
         differs_bytes: 0,
         repaired_bytes: 0,
         places: Vec::new(),
@@ -156,7 +156,7 @@ fn update_progress(view: &mut VerificationView, step: VolumeVerifyStep, now: &Re
         VolumeVerifyStep::ComparingAgain => "comparing-again",
     };
     phase.clone_into(&mut view.phase);
-    view.compared_bytes = now.reached;
+    view.compared_bytes = now.compared_up_to;
     view.left_out_bytes = now.skipped_bytes();
 
     // Differences that the second comparison finds are reported at the end.
@@ -175,12 +175,12 @@ fn difference_view(difference: &ReplicaMismatch) -> (u64, Vec<ByteRange>) {
 
 /// Records the result.
 fn conclude(view: &mut VerificationView, verified: &VolumeVerifyResult) {
-    let VolumeVerifyResult { authority, compared, found, after_repair } = verified;
+    let VolumeVerifyResult { authoritative_replica, compared, found, after_repair } = verified;
     // After a repair the replicas were compared again, and that comparison decides the result.
     let last = after_repair.as_ref().unwrap_or(found);
     for replica in &mut view.replicas {
         let id = ReplicaId(replica.id);
-        replica.authority = id == *authority;
+        replica.authority = id == *authoritative_replica;
         replica.compared = compared.contains(&id);
 
         let first = found.mismatches.get(&id);
@@ -193,7 +193,7 @@ fn conclude(view: &mut VerificationView, verified: &VolumeVerifyResult) {
         replica.places = if remaining_ranges.is_empty() { first_ranges } else { remaining_ranges };
     }
 
-    view.compared_bytes = last.reached.min(view.total_bytes);
+    view.compared_bytes = last.compared_up_to.min(view.total_bytes);
     view.left_out_bytes = last.skipped_bytes();
     // The replicas count as equal only if no range had to be skipped.
     view.result = Some(if !last.mismatches.is_empty() {
@@ -255,13 +255,13 @@ mod tests {
     }
 
     fn equal() -> ReplicaComparison {
-        ReplicaComparison { reached: 1 << 20, finished: true, ..ReplicaComparison::default() }
+        ReplicaComparison { compared_up_to: 1 << 20, finished: true, ..ReplicaComparison::default() }
     }
 
     fn concluded(found: ReplicaComparison, after_repair: Option<ReplicaComparison>) -> VerificationView {
         let mut view = view(after_repair.is_some());
         update_progress(&mut view, VolumeVerifyStep::Comparing, &found);
-        let verified = VolumeVerifyResult { authority: R1, compared: [R1, R2].into(), found, after_repair };
+        let verified = VolumeVerifyResult { authoritative_replica: R1, compared: [R1, R2].into(), found, after_repair };
         conclude(&mut view, &verified);
         view
     }

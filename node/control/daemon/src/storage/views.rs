@@ -70,14 +70,14 @@ pub(crate) fn volume(
 ) -> VolumeView {
     let replicas: Vec<ReplicaView> =
         volume.replicas.iter().map(|(id, replica)| replica_view(state, volume, *id, replica, down, live)).collect();
-    let user = volume.user.and_then(|vm| state.vms.get(&vm));
+    let user = volume.attached_vm.and_then(|vm| state.vms.get(&vm));
     let vm = user.map(|vm| vm.spec.name.clone());
     VolumeView {
         id: volume.id.0,
         name: volume.name.clone(),
         size_bytes: volume.size,
         health: health(volume, &replicas),
-        incomplete: volume.incomplete,
+        incomplete: volume.import_incomplete,
         serial: volume.serial(),
         writer: writer_view(state, volume, vm.as_deref()),
         vm,
@@ -85,7 +85,7 @@ pub(crate) fn volume(
         tpm: user.is_some_and(|vm| vm.spec.tpm() == Some(volume.id)),
         firmware: user.is_some_and(|vm| vm.spec.firmware() == Some(volume.id)),
         generation: volume.generation.0,
-        version: volume.version,
+        version: volume.set_version,
         replicas,
         restore: volume_restore(state, volume),
         wanted_replicas: state.wanted_replicas(volume) as u64,
@@ -93,7 +93,7 @@ pub(crate) fn volume(
         open_requests: live.map(|live| live.open),
         trouble: live.and_then(|live| live.trouble.as_deref()).map(|why| state.resolve_ids(why)),
         compared: None,
-        created: volume.created,
+        created: volume.created_at,
         tags: state.tags_of(volume).iter().cloned().collect(),
         managed_by: volume.annotations().managed_by.clone(),
         image: volume.image.clone(),
@@ -102,7 +102,7 @@ pub(crate) fn volume(
 
 fn writer_view(state: &ClusterState, volume: &Volume, vm: Option<&str>) -> Option<WriterView> {
     let writer = state.writer(volume)?;
-    let doing = match (vm, volume.holder) {
+    let doing = match (vm, volume.hold) {
         (_, Some(hold)) => hold.purpose.activity().to_owned(),
         (Some(vm), None) => format!("running VM {vm}"),
         (None, None) => "using it".to_owned(),
@@ -112,7 +112,7 @@ fn writer_view(state: &ClusterState, volume: &Volume, vm: Option<&str>) -> Optio
 
 /// Shows a volume's storage migration, if it has one.
 fn move_view(state: &ClusterState, volume: &Volume) -> Option<VolumeMoveView> {
-    let moving = volume.moving?;
+    let moving = volume.migration?;
     let phase = match volume.migration_stage() {
         Some(StorageMigrationStage::Comparing) => "comparing",
         Some(StorageMigrationStage::VerifiedCopy { .. }) => "kept",
@@ -120,7 +120,7 @@ fn move_view(state: &ClusterState, volume: &Volume) -> Option<VolumeMoveView> {
     };
     // Only a migration of the volume alone can keep the old replica in sync for a while, so that it can be undone.
     let keep_ms = match state.operations.get(&moving.op).map(|operation| &operation.kind) {
-        Some(OperationKind::MoveVolume { keep_ms, .. }) => *keep_ms,
+        Some(OperationKind::MigrateVolume { retention_ms: keep_ms, .. }) => *keep_ms,
         Some(
             OperationKind::Migrate { .. }
             | OperationKind::Drain { .. }
@@ -148,7 +148,7 @@ fn replica_view(
 ) -> ReplicaView {
     let node = state.node_of_replica(volume, id);
     let name = node.and_then(|node| state.name_of(node)).unwrap_or_default().to_owned();
-    let in_sync = volume.set.contains(&id);
+    let in_sync = volume.in_sync.contains(&id);
     let reported = live.and_then(|live| live.replicas.iter().find(|reported| reported.id == id.0));
     let is_down = node.is_some_and(|node| down.contains(&node));
     let down_reason = is_down.then(|| format!("{name} is down"));
@@ -162,7 +162,7 @@ fn replica_view(
         node: name,
         state: status,
         in_sync,
-        authority: volume.authority == id,
+        authority: volume.authoritative_replica == id,
         lacks_since,
         lacks_bytes,
         why: why.map(|why| state.resolve_ids(&why)),
@@ -173,8 +173,8 @@ fn replica_view(
 pub(super) fn left_sync_at(state: &ClusterState, volume: &Volume, id: ReplicaId) -> Option<u64> {
     let replica = volume.replicas.get(&id)?;
     if replica.degraded_since.is_some() {
-        // A `filling` replica was added empty, and has never been in the set.
-        let was_in_sync = replica.is_created && !replica.filling;
+        // A `is_filling` replica was added empty, and has never been in the set.
+        let was_in_sync = replica.is_created && !replica.is_filling;
         return if was_in_sync { replica.degraded_since } else { None };
     }
 
@@ -184,7 +184,7 @@ pub(super) fn left_sync_at(state: &ClusterState, volume: &Volume, id: ReplicaId)
         event.volume == Some(volume.id) && event.node == node && frozen_reason_texts::is_replica_dropped(&event.text)
     };
     // Only as many events are searched as a cluster at level 6 keeps.
-    let mut recent_events = state.events.iter().rev().take(pollux_state::limits::ClusterLimits::at(6).events);
+    let mut recent_events = state.events.iter().rev().take(pollux_state::limits::ClusterLimits::at_level(6).events);
     recent_events.find(is_eviction).map(|event| event.at)
 }
 
@@ -196,7 +196,7 @@ fn replica_state(
     reported: Option<&LiveReplicaStatus>,
     down: Option<String>,
 ) -> (ReplicaState, Option<String>) {
-    if let Some(why) = &replica.failed {
+    if let Some(why) = &replica.failure {
         return (ReplicaState::Failed, Some(why.clone()));
     }
     if !replica.is_created {
@@ -239,7 +239,7 @@ fn health(volume: &Volume, replicas: &[ReplicaView]) -> VolumeHealth {
 
 /// True for a storage migration's target that is not in sync yet, which does not degrade the volume.
 fn is_migration_target(volume: &Volume, replica: &ReplicaView) -> bool {
-    !replica.in_sync && volume.moving.is_some_and(|moving| moving.to.0 == replica.id)
+    !replica.in_sync && volume.migration.is_some_and(|moving| moving.to.0 == replica.id)
 }
 
 fn volume_restore(state: &ClusterState, volume: &Volume) -> Option<VolumeRestoreView> {
@@ -267,7 +267,7 @@ mod tests {
     #[test]
     fn replica_state_prefers_node_then_writer_then_leader() {
         let down = || Some("n2 is down".to_owned());
-        let failed = Replica { failed: Some("its log is torn".into()), ..created_replica() };
+        let failed = Replica { failure: Some("its log is torn".into()), ..created_replica() };
         let (status, why) = replica_state(&failed, true, Some(&live_replica(true, true)), None);
         assert_eq!((status, why.as_deref()), (ReplicaState::Failed, Some("its log is torn")));
         let unmade = Replica { is_created: false, ..created_replica() };

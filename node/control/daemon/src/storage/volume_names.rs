@@ -23,7 +23,7 @@ pub(crate) fn check_name_free(state: &ClusterState, name: &str) -> Result<(), Ap
     if !crate::visibility::volume(state, volume) {
         return Err(ApiError::new(ErrorCode::AlreadyExists, message).hint("choose another name"));
     }
-    let hint = match volume.user.and_then(|vm| state.vms.get(&vm)) {
+    let hint = match volume.attached_vm.and_then(|vm| state.vms.get(&vm)) {
         Some(vm) => format!("choose another name: the volume belongs to VM {}", vm.spec.name),
         None => format!(
             "choose another name, or delete it: `pollux volume delete {name}`; or boot from it: \

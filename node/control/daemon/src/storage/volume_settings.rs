@@ -23,7 +23,7 @@ impl VolumeService {
         // the in-sync set that the operator saw.
         let AcceptStaleReplicaRequest { operator, generation, version, .. } = request;
         let expect = Generation(generation);
-        let command = VolumeCommand::AcceptReplica { volume: volume.id, replica, expect, version, operator };
+        let command = VolumeCommand::ForceStaleReplica { volume: volume.id, replica, expect, version, operator };
         self.cluster.propose(command.into()).await?;
         self.volume(name).await
     }

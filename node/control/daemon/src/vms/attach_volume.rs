@@ -10,7 +10,7 @@ impl VmService {
         let state = self.cluster.current_state().await;
         let volume = find_volume(&state, name)?;
         let vm = find_vm(&state, &request.vm)?;
-        if volume.user == Some(vm.id) {
+        if volume.attached_vm == Some(vm.id) {
             let message = format!("VM {} already has volume {name}", vm.spec.name);
             let hint = "nothing was changed";
             return Err(ApiError::new(ErrorCode::AlreadyExists, message).vm(&vm.spec.name).volume(name).hint(hint));
@@ -32,7 +32,7 @@ impl VmService {
     pub(crate) async fn detach_volume(&self, name: &str) -> Result<VolumeView, ApiError> {
         let state = self.cluster.current_state().await;
         let volume = find_volume(&state, name)?;
-        let vm = volume.user.ok_or_else(|| {
+        let vm = volume.attached_vm.ok_or_else(|| {
             ApiError::new(ErrorCode::InvalidVolumeState, format!("volume {name} is not attached to a VM")).volume(name)
         })?;
 

@@ -175,11 +175,13 @@ pub(crate) fn never_booted(state: &ClusterState, phase: &VmOwnershipPhase, snaps
     let is_unused = |seed: &&Volume| {
         let Some(taken) = &seed.snapshot else { return false };
         let all = state.volumes.values().filter_map(|volume| volume.snapshot.as_ref());
-        let earlier = all.filter(|other| other.of == taken.of && other.generation < taken.generation).count() as u64;
+        let earlier = all
+            .filter(|other| other.source_volume == taken.source_volume && other.generation < taken.generation)
+            .count() as u64;
         // Creating the VM and taking snapshots raise the generation by known amounts. Anything more may be a boot.
         taken.generation.0 <= UNUSED_GENERATION + earlier * GENERATIONS_PER_SNAPSHOT
     };
-    let never_started = matches!(phase, VmOwnershipPhase::Stopped { cause: VmStopCause::New });
+    let never_started = matches!(phase, VmOwnershipPhase::Stopped { cause: VmStopCause::NeverStarted });
     // Seed disks are recognised by their fixed size.
     never_started && snapshots.iter().filter(|snapshot| snapshot.size == DISK_BYTES as u64).all(is_unused)
 }
@@ -265,12 +267,17 @@ mod tests {
     #[test]
     fn seed_is_unused_only_if_never_booted() {
         let snapshot = |id, generation| {
-            let of = VolumeId(1);
-            let taken =
-                VolumeSnapshot { of, label: "x".into(), whole: true, generation: Generation(generation), moment: 0 };
+            let source_volume = VolumeId(1);
+            let taken = VolumeSnapshot {
+                source_volume,
+                label: "x".into(),
+                is_finished: true,
+                generation: Generation(generation),
+                taken_at: 0,
+            };
             Volume { id: VolumeId(id), size: DISK_BYTES as u64, snapshot: Some(taken), ..volume(&[1], &[1]) }
         };
-        let new = VmOwnershipPhase::Stopped { cause: VmStopCause::New };
+        let new = VmOwnershipPhase::Stopped { cause: VmStopCause::NeverStarted };
         let state = |snapshots: &[&Volume]| {
             let volumes = snapshots.iter().map(|snapshot| (snapshot.id, (*snapshot).clone())).collect();
             ClusterState { volumes, ..ClusterState::default() }

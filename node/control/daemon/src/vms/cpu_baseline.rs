@@ -26,7 +26,7 @@ const GRAPHICAL: &str = "graphical";
 
 /// Chooses the machine type and the CPU model of a VM. Empty: the best that all nodes have. `cpu` may also be a level.
 pub(crate) fn machine_and_cpu(state: &ClusterState, machine: String, cpu: String) -> (String, String) {
-    let hosts = || state.nodes.values().map(|node| &node.facts);
+    let hosts = || state.nodes.values().map(|node| &node.capabilities);
     let is_default = cpu.is_empty() || cpu.eq_ignore_ascii_case(GRAPHICAL);
     let (machine, mut cpu) = choose(hosts(), machine, cpu);
     // An x86-64 level gets the vulnerability mitigations that all hosts have. Older nodes reject such a long string.

@@ -62,7 +62,7 @@ impl ValidatedNewVm {
     /// Refuses the limits and the priority that a user has asked for, if a quota would lower them.
     pub(crate) fn check_caps(&self, limits: VmLimits, priority: VmPlacementPriority) -> Result<(), ApiError> {
         // `result` is the simulated state after the creation. Its newest VM is this one, with the quota's caps applied.
-        let Some(vm) = self.result.vms.get(&self.result.last_vm) else { return Ok(()) };
+        let Some(vm) = self.result.vms.get(&self.result.last_vm_id) else { return Ok(()) };
         let granted = limits_to_api(vm.spec.limits());
         let exceeded = |what: String| {
             let message = format!("the quota allows VM {} at most {what}", vm.spec.name);
@@ -172,7 +172,7 @@ impl VmService {
         let mut result =
             Box::new(self.volumes.simulate_with_nvram(state, &nvram, create).map_err(|error| error.vm(&name))?);
         // Separate entries set these after the creation, so the simulation lacks them.
-        if let Some(vm) = result.vms.get_mut(&result.last_vm) {
+        if let Some(vm) = result.vms.get_mut(&result.last_vm_id) {
             vm.placement = placement;
             vm.protection = protection_from_api(protection);
         }
@@ -229,7 +229,7 @@ impl VmService {
                 let state = self.cluster.applied();
                 let vm = find_vm(&state, name)?.id;
                 let placement = scheduling::placement(&state, affinity)?;
-                self.cluster.propose(VmCommand::Place { vm, placement }.into()).await
+                self.cluster.propose(VmCommand::SetAffinity { vm, placement }.into()).await
             };
             placed.await.map_err(|mut error| {
                 error.message = format!("VM {name} was created, but without its affinity rules: {}", error.message);

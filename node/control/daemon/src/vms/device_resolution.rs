@@ -131,9 +131,9 @@ impl DeviceDryRun<'_> {
     fn apply(&mut self, command: Command) -> Result<(), ApiError> {
         let local = self.cluster.proposal(command);
         // Only the owner may commit hotplug, so each command is applied as its proposal.
-        let by = self.owner.map_or(local.by, |owner| owner.node);
+        let proposer = self.owner.map_or(local.proposer, |owner| owner.node);
         // The entry is never in the log, so 0 stands in for its index.
-        let outcome = self.after.apply(0, &Proposal { by, ..local }).outcome;
+        let outcome = self.after.apply(0, &Proposal { proposer, ..local }).outcome;
 
         let Err(refusal) = outcome.into_result() else { return Ok(()) };
         let error = refusal_error(&refusal).vm(self.name);
@@ -180,7 +180,7 @@ fn in_free_drive(vm: &Vm, iso: VolumeId) -> Result<HotpluggableDevice, ApiError>
 
 fn volume_to_add<'a>(state: &'a ClusterState, vm: &Vm, name: &str) -> Result<&'a Volume, ApiError> {
     let volume = find_volume(state, name)?;
-    if volume.user == Some(vm.id) {
+    if volume.attached_vm == Some(vm.id) {
         let error = ApiError::new(ErrorCode::AlreadyExists, format!("VM {} already has volume {name}", vm.spec.name));
         return Err(error.vm(&vm.spec.name).volume(name).hint("nothing was changed"));
     }

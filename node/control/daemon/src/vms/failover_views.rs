@@ -9,17 +9,17 @@ impl ApiViewBuilder<'_> {
     pub(crate) fn failovers(&self) -> LastFailoversView {
         let FailoverHistory { lockstep, restart, outages: _ } = &self.state.failovers;
         let view = |failover: &CompletedFailover| {
-            let CompletedFailover { vm, from, to, at, parts } = failover;
+            let CompletedFailover { vm, from, to, at, breakdown } = failover;
             FailoverView {
                 vm: vm.clone(),
                 from: self.node_name(*from),
                 to: self.node_name(*to),
                 at: *at,
-                outage_ms: parts.total_ms(),
-                noticed_ms: parts.noticed_ms.unwrap_or_default(),
-                decided_ms: parts.decided_ms,
-                started_ms: parts.started_ms,
-                heard_ms: parts.heard_ms,
+                outage_ms: breakdown.total_ms(),
+                noticed_ms: breakdown.detection_ms.unwrap_or_default(),
+                decided_ms: breakdown.decision_ms,
+                started_ms: breakdown.startup_ms,
+                heard_ms: breakdown.first_frame_ms,
             }
         };
         LastFailoversView { lockstep: lockstep.as_ref().map(view), restart: restart.as_ref().map(view) }

@@ -260,7 +260,7 @@ async fn pair_changed(cluster: &ClusterHandle, before: &Vm) -> bool {
 /// Waits until the VM is not migrating. Returns whether it was, and its owner.
 async fn wait_for_migration(cluster: &ClusterHandle, id: VmId) -> (bool, Option<NodeId>) {
     // This node may not know of the migration yet. Without a quorum, local state has to do.
-    let _ = cluster.consensus.linearizable(Duration::from_millis(READ_TIMEOUT_MS)).await;
+    let _ = cluster.consensus.linearizable_read(Duration::from_millis(READ_TIMEOUT_MS)).await;
 
     let mut applied = cluster.consensus.watch();
     let is_migrating =

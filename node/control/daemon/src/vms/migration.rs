@@ -15,18 +15,24 @@ impl VmService {
     pub(crate) async fn migrate_vm(&self, name: &str, request: MigrateVm) -> Result<OperationView, ApiError> {
         let state = self.cluster.current_state().await;
         let vm = find_vm(&state, name)?;
-        let MigrateVm { to, blackout_ms_max, bandwidth, allow_throttle: throttle, warm, storage, pool } = request;
+        let MigrateVm { to, blackout_ms_max, bandwidth, allow_throttle: may_throttle, warm, storage, pool } = request;
         let to = find_host(&state, &to)?;
         let storage_options = storage::StorageMigrationOptions { storage, pool, is_automatic: false };
-        // `along` are the volumes whose replicas migrate with the VM.
-        let along = self
+        // `migrating_volumes` are the volumes whose replicas migrate with the VM.
+        let migrating_volumes = self
             .preflight_checker(&state, &self.cluster.health().await)
             .check_migration(vm, to, &storage_options)
             .await?;
 
-        let options = MigrationOptions { blackout_ms_max, bandwidth, throttle, warm };
+        let options = MigrationOptions { blackout_ms_max, bandwidth, may_throttle, pause_throughout: warm };
         // With `expect`, the log refuses the migration if the VM's owner has changed since these checks.
-        let command = Command::Vm(VmCommand::BeginMove { vm: vm.id, expect: vm.generation, to: to.id, options, along });
+        let command = Command::Vm(VmCommand::BeginMigration {
+            vm: vm.id,
+            expect: vm.generation,
+            to: to.id,
+            options,
+            migrating_volumes,
+        });
         let (id, _) = self.cluster.propose(command).await?;
 
         let state = self.cluster.applied();
@@ -45,8 +51,8 @@ impl VmService {
         let vm = find_vm(&state, name)?;
         let checker = self.preflight_checker(&state, &health);
         let source = vm.location();
-        let Preflight { to, blackout_ms_max, bandwidth, allow_throttle: throttle, warm, storage, pool } = request;
-        let options = MigrationOptions { blackout_ms_max, bandwidth, throttle, warm };
+        let Preflight { to, blackout_ms_max, bandwidth, allow_throttle: may_throttle, warm, storage, pool } = request;
+        let options = MigrationOptions { blackout_ms_max, bandwidth, may_throttle, pause_throughout: warm };
         let storage_options = storage::StorageMigrationOptions { storage, pool, is_automatic: false };
 
         let targets = match &to {

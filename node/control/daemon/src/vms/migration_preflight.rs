@@ -79,7 +79,7 @@ impl MigrationPreflightChecker<'_> {
         let mut found: Vec<Blocker> = phase_blocker(self.state, vm, to).into_iter().collect();
         let host_blockers = self.host_blockers(vm, to).await;
         // A VM that stays stopped needs no memory now, and its secondary has it already.
-        let needs_no_memory = vm.phase.owner().is_none() || self.state.swaps_roles(vm, to.id);
+        let needs_no_memory = vm.phase.owner().is_none() || self.state.migration_swaps_roles(vm, to.id);
         found.extend(host_blockers.into_iter().filter(|blocker| !needs_no_memory || blocker.about != "memory"));
         found
     }
@@ -143,7 +143,7 @@ impl MigrationPreflightChecker<'_> {
             disks: plan.disks,
         };
         // This is only a warning: the migration works, but the pair has to end for it.
-        if fits && vm.has_synced_secondary() && !self.state.stays_protected(vm, to.id) {
+        if fits && vm.has_synced_secondary() && !self.state.can_migrate_protected(vm, to.id) {
             let what = "it leaves lockstep for this migration, and is unprotected until it has a new secondary";
             view.notes.push(Blocker::new("protection", what));
         }
@@ -166,12 +166,12 @@ impl MigrationPreflightChecker<'_> {
         to: &Node,
         mut options: MigrationOptions,
     ) {
-        if self.state.swaps_roles(vm, to.id) {
+        if self.state.migration_swaps_roles(vm, to.id) {
             view.no_forecast = Some("it is the secondary and already has the guest, so nothing is copied".into());
             return;
         }
 
-        let held_back_ms = self.peers.check_uplinks(to.id, &vm.spec).await.held_back_ms;
+        let held_back_ms = self.peers.check_uplinks(to.id, &vm.spec).await.forward_delay_ms;
         if held_back_ms > 0 {
             let what = format!(
                 "its bridge blocks new ports for {} s (spanning tree protocol); the migration waits for that, and the \
@@ -180,11 +180,11 @@ impl MigrationPreflightChecker<'_> {
             );
             view.notes.push(Blocker::new("network", what));
         }
-        if self.state.stays_protected(vm, to.id) {
-            // A migration in lockstep overrides these options, so the forecast does too. `warm` would pause the guest
-            // for the whole copy.
+        if self.state.can_migrate_protected(vm, to.id) {
+            // A migration in lockstep overrides these options, so the forecast does too. `pause_throughout` would pause
+            // the guest for the whole copy.
             let blackout_ms_max = options.blackout_ms_max.max(BLACKOUT_MS_DEFAULT);
-            options = MigrationOptions { blackout_ms_max, throttle: true, warm: false, ..options };
+            options = MigrationOptions { blackout_ms_max, may_throttle: true, pause_throughout: false, ..options };
             let what = "it stays protected; it is throttled if necessary, and paused as briefly as lockstep allows, \
                 regardless of the options";
             view.notes.push(Blocker::new("lockstep", what.to_owned()));
@@ -305,11 +305,11 @@ pub(crate) fn scheduler_blockers(
 /// Bridges of `to` that would cut the guest off from the network outside of the host, although it is connected on
 /// `from`. A guest that is connected on neither is so by intent.
 async fn uplink_blockers(peers: &PeerClient, spec: &VmSpec, from: &Node, to: &Node) -> Vec<Blocker> {
-    let cut_off_on_target = peers.check_uplinks(to.id, spec).await.cut_off;
+    let cut_off_on_target = peers.check_uplinks(to.id, spec).await.uplink_problems;
     if cut_off_on_target.is_empty() {
         return Vec::new();
     }
-    let cut_off_on_source = peers.check_uplinks(from.id, spec).await.cut_off;
+    let cut_off_on_source = peers.check_uplinks(from.id, spec).await.uplink_problems;
     let lost = cut_off_on_target.into_iter().filter(|(bridge, _)| !cut_off_on_source.contains_key(bridge));
     lost.map(|(_, reason)| Blocker::new("network", reason)).collect()
 }
@@ -328,11 +328,11 @@ pub(crate) fn phase_blocker(state: &ClusterState, vm: &Vm, to: &Node) -> Option<
         VmOwnershipPhase::Stopped { .. } if should_run => "it is starting".into(),
         VmOwnershipPhase::Stopped { .. } if vm.home == to.id => "it is there already, stopped".into(),
         VmOwnershipPhase::Stopped { .. } => return None,
-        VmOwnershipPhase::Moving { op, .. } | VmOwnershipPhase::Arriving { op, .. } => {
+        VmOwnershipPhase::Migrating { op, .. } | VmOwnershipPhase::SwitchedOver { op, .. } => {
             format!("operation {op} is already migrating it")
         }
         VmOwnershipPhase::Running { owner } if owner.node == to.id => "it is there already".into(),
-        VmOwnershipPhase::Running { owner } if !state.is_current(owner) => {
+        VmOwnershipPhase::Running { owner } if !state.is_current_incarnation(owner) => {
             "its node's daemon has restarted, and has not started it yet".into()
         }
         VmOwnershipPhase::Running { .. } if !should_run => "it is stopping".into(),
@@ -381,13 +381,13 @@ fn forecast(mut sample: MigrationForecastSample, options: &MigrationOptions) -> 
         let copied = bandwidth.saturating_mul(1000) / sample.wire_permille.max(1);
         sample.bytes_per_s = sample.bytes_per_s.min(copied);
     }
-    if options.warm {
+    if options.pause_throughout {
         // The guest is paused: it writes nothing, and the entire copy is downtime.
         sample.dirty_pages_per_s = 0;
     }
 
-    let mut plan = estimate_migration(&sample, u64::from(options.blackout_ms_max), options.throttle);
-    if options.warm {
+    let mut plan = estimate_migration(&sample, u64::from(options.blackout_ms_max), options.may_throttle);
+    if options.pause_throughout {
         plan.blackout_ms = plan.total_ms;
     }
 
@@ -421,11 +421,11 @@ mod tests {
             id: NodeId(id),
             name: format!("n{id}"),
             address: "192.0.2.1:7700".parse().unwrap(),
-            key: [0; 32],
+            key_hash: [0; 32],
             incarnation: Incarnation(1),
-            facts: HostCapabilities::default(),
-            joined: UnixMs::default(),
-            authority: false,
+            capabilities: HostCapabilities::default(),
+            joined_at: UnixMs::default(),
+            holds_ca_key: false,
             labels: Default::default(),
             drain: None,
             witness: false,

@@ -26,8 +26,9 @@ impl VmService {
         let preferred_secondary = preferred_secondary.transpose()?;
         let protection = spec_conversions::protection_from_api(request.protection);
         let SetVmProtectionRequest { max_latency_ms, max_held_back_percent, .. } = request;
-        let policy = LockstepPolicy { max_latency_ms, max_held_back_percent, preferred_secondary };
-        self.cluster.propose(VmCommand::Protect { vm, protection, policy }.into()).await?;
+        let policy =
+            LockstepPolicy { max_latency_ms, max_throttle_percent: max_held_back_percent, preferred_secondary };
+        self.cluster.propose(VmCommand::SetProtection { vm, protection, policy }.into()).await?;
         // The owner ends an existing pair after this entry. The wait keeps the user's next request from racing with
         // that.
         if protection != Protection::Lockstep {
@@ -48,15 +49,21 @@ impl VmService {
         let (_, secondary) = vm.owner_and_secondary();
         if let Some(secondary) = secondary
             && !needs_takeover
-            && state.swaps_roles(vm, secondary.node)
+            && state.migration_swaps_roles(vm, secondary.node)
         {
             // Skips the checks of a user's migration: the secondary may take the VM regardless of affinity rules.
-            // `MigrateVm::to("")` only supplies the default options. No volume migrates `along`: the secondary has
-            // replicas.
-            let MigrateVm { blackout_ms_max, bandwidth, allow_throttle: throttle, warm, .. } = MigrateVm::to("");
-            let options = MigrationOptions { blackout_ms_max, bandwidth, throttle, warm };
-            let along = Vec::new();
-            let swap = VmCommand::BeginMove { vm: vm.id, expect: vm.generation, to: secondary.node, options, along };
+            // `MigrateVm::to("")` only supplies the default options. No volume migrates `migrating_volumes`: the
+            // secondary has replicas.
+            let MigrateVm { blackout_ms_max, bandwidth, allow_throttle: may_throttle, warm, .. } = MigrateVm::to("");
+            let options = MigrationOptions { blackout_ms_max, bandwidth, may_throttle, pause_throughout: warm };
+            let migrating_volumes = Vec::new();
+            let swap = VmCommand::BeginMigration {
+                vm: vm.id,
+                expect: vm.generation,
+                to: secondary.node,
+                options,
+                migrating_volumes,
+            };
             self.cluster.propose(swap.into()).await?;
             return self.vm_view_by_name(name).await;
         }
@@ -91,8 +98,8 @@ impl VmService {
 
 /// The owner of a VM whose secondary can take over.
 fn lockstep_primary(vm: &Vm) -> Result<Owner, ApiError> {
-    // `protects` is false while the secondary still receives its first copy of the guest.
-    let is_protected = vm.pair.as_ref().is_some_and(|pair| pair.protects);
+    // `is_protecting` is false while the secondary still receives its first copy of the guest.
+    let is_protected = vm.pair.as_ref().is_some_and(|pair| pair.is_protecting);
     if let Some(owner) = vm.phase.owner()
         && is_protected
     {

@@ -120,7 +120,7 @@ impl VmService {
         }
 
         // Pending settings (`next`) take effect now. The guest is not stopped if it could not start with them.
-        self.check_restartable(vm, vm.next.as_deref().unwrap_or(&vm.spec)).await?;
+        self.check_restartable(vm, vm.next_spec.as_deref().unwrap_or(&vm.spec)).await?;
         self.cluster.propose(VmCommand::Reboot { vm: vm.id, force: request.force }.into()).await?;
         self.vm_view_by_name(name).await
     }
@@ -160,7 +160,7 @@ impl VmService {
     ) -> Result<ValidatedVmUpdate, ApiError> {
         check_host_paths(request.kernel.iter().chain(&request.initrd))?;
         // A running VM collects changes in `next` until its restart, and this change builds on them.
-        let current = vm.next.as_deref().unwrap_or(&vm.spec);
+        let current = vm.next_spec.as_deref().unwrap_or(&vm.spec);
         let uefi = is_uefi(current, &request);
         let tpm = has_tpm(current, &request);
         let firmware_vars = request.firmware_vars.as_deref();
@@ -232,7 +232,7 @@ impl VmService {
     /// Tells the user if a failed growth has reset the size for the VM's next start. Undoing the growth cannot tell it
     /// from a pending change to the same size.
     fn with_reset_size_hint(&self, before: &Vm, error: ApiError) -> ApiError {
-        let next_size = |vm: &Vm| vm.next.as_deref().unwrap_or(&vm.spec).size();
+        let next_size = |vm: &Vm| vm.next_spec.as_deref().unwrap_or(&vm.spec).size();
         let was_reset = |now: &Vm| now.spec.size() == before.spec.size() && next_size(now) != next_size(before);
         if !self.cluster.applied().vms.get(&before.id).is_some_and(was_reset) {
             return error;

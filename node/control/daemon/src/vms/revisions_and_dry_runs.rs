@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use pollux_api::{
     ApiError, ApplyVm, CreateNic, CreateVm, NicModel, PlanVm, SetVm, SettingChange, VmDefinition, VmPlan,
 };
-use pollux_state::{ClusterState, Refusal, feature_level::REVISIONS_SINCE, limits::NIC_MTU_DEFAULT, vm::Vm};
+use pollux_state::{ClusterState, Refusal, feature_level::CONDITIONAL_CHANGES_SINCE, limits::NIC_MTU_DEFAULT, vm::Vm};
 use serde_json::json;
 
 use crate::{api_errors::refusal_error, name_lookup::find_vm, services::VmService, vms::spec_conversions::spec_to_api};
@@ -30,7 +30,7 @@ impl VmService {
 
         // The comparison above can race with another change, so the state machine compares again.
         // A complete definition was reduced to its changes against this state, so it needs the same comparison.
-        let conditional = request.revision.is_some() || (is_complete && state.level >= REVISIONS_SINCE);
+        let conditional = request.revision.is_some() || (is_complete && state.level >= CONDITIONAL_CHANGES_SINCE);
         let update = self.check_update(&state, vm, settings, conditional).await?;
         let plan = plan(&state, &self.simulate_update(&state, &update)?, &update.name)?;
 
@@ -66,7 +66,7 @@ impl VmService {
 
 /// The definition that creates a VM like this one.
 pub(crate) fn definition(state: &ClusterState, vm: &Vm) -> VmDefinition {
-    let spec = spec_to_api(state, vm, vm.next.as_deref().unwrap_or(&vm.spec));
+    let spec = spec_to_api(state, vm, vm.next_spec.as_deref().unwrap_or(&vm.spec));
     // The id distinguishes a VM from a deleted one with the same settings.
     let digest = blake3::hash(json!([vm.id.0, spec]).to_string().as_bytes());
     VmDefinition { revision: digest.to_hex().chars().take(16).collect(), spec }
@@ -84,7 +84,7 @@ pub(crate) fn plan(before: &ClusterState, after: &ClusterState, name: &str) -> R
         spec,
         new_volumes: new_volumes.map(|volume| volume.name.clone()).collect(),
         node: after.node_name(vm.home),
-        restart_required: vm.next.is_some(),
+        restart_required: vm.next_spec.is_some(),
         waits_for: Vec::new(),
     })
 }

@@ -143,7 +143,7 @@ impl MigrationPreflightChecker<'_> {
             None if stays_protected => "it stays until another node has a complete copy".into(),
             None => "the VM gets another one, and is unprotected until then".into(),
         };
-        let verb = if vm.is_on(node.id) { "becomes" } else { "is" };
+        let verb = if vm.is_located_on(node.id) { "becomes" } else { "is" };
         let migrations = replacement.map(|(_, migrations)| migrations).unwrap_or_default();
         (format!("{} {verb} the secondary of VM {name}: {effect}", node.name), migrations)
     }
@@ -196,7 +196,7 @@ impl VmService {
         let is_secondary = |vm: &&Vm| vm.pair.as_ref().is_some_and(|pair| pair.secondary.node == node.id);
         let mut paired: Vec<&Vm> = state.vms.values().filter(is_secondary).collect();
         // VMs of high priority get the free memory first.
-        for vm in by_priority(state.vms.values().filter(|vm| vm.is_on(node.id))) {
+        for vm in by_priority(state.vms.values().filter(|vm| vm.is_located_on(node.id))) {
             // A VM that is already migrating, or queued for it, keeps its target.
             let to = match scheduler.destination(vm.id) {
                 Some(to) => Ok(to),
@@ -206,7 +206,7 @@ impl VmService {
                 // The next VMs are placed as if this one had migrated.
                 scheduler.assign(vm, to);
                 // Migrating to its secondary makes this node the secondary, and that role has to leave too.
-                if state.swaps_roles(vm, to) {
+                if state.migration_swaps_roles(vm, to) {
                     paired.push(vm);
                 }
             }
@@ -244,7 +244,7 @@ impl VmService {
         let state = self.cluster.current_state().await;
         let vm = find_vm(&state, name)?.id;
         let placement = placement(&state, request)?;
-        self.cluster.propose(VmCommand::Place { vm, placement }.into()).await?;
+        self.cluster.propose(VmCommand::SetAffinity { vm, placement }.into()).await?;
         self.vm_view_by_name(name).await
     }
 
@@ -289,7 +289,7 @@ impl VmService {
         if request.finish
             && !moves.is_empty()
             && state.level >= HEALING_SINCE
-            && let (_, ApplyOutcome::Accepted(op)) = self.cluster.propose(Command::BeginBalance {}).await?
+            && let (_, ApplyOutcome::OperationAccepted(op)) = self.cluster.propose(Command::BeginBalance {}).await?
         {
             operation = Some(op.to_string());
         }
@@ -299,7 +299,7 @@ impl VmService {
 
 /// The VMs that run on other nodes, but need a disk that only `node` has.
 fn interrupted_vms(state: &ClusterState, node: NodeId) -> Vec<String> {
-    let elsewhere = state.vms.values().filter(|vm| vm.phase.owner().is_some() && !vm.is_on(node));
+    let elsewhere = state.vms.values().filter(|vm| vm.phase.owner().is_some() && !vm.is_located_on(node));
     elsewhere.filter(|vm| state.has_only_copy_of_a_disk(node, vm)).map(|vm| vm.spec.name.clone()).collect()
 }
 
@@ -308,7 +308,7 @@ fn drain_warnings(state: &ClusterState, node: &Node, pairs: Vec<(String, Vec<Vol
     let name = &node.name;
     let mut warnings = Vec::new();
     for volume in state.volumes.values() {
-        let mut in_sync_on = volume.set.iter().filter_map(|id| state.node_of_replica(volume, *id));
+        let mut in_sync_on = volume.in_sync.iter().filter_map(|id| state.node_of_replica(volume, *id));
         if in_sync_on.all(|host| host == node.id) {
             warnings.push(format!(
                 "volume {} is in sync on {name} only: while {name} is away it cannot be used, unless it migrates \
@@ -326,8 +326,8 @@ fn drain_warnings(state: &ClusterState, node: &Node, pairs: Vec<(String, Vec<Vol
 
     let loses_replica = |volume: &&Volume| {
         // A volume with one in-sync replica was reported above, and a replica that migrates away is not missed.
-        volume.set.len() > 1
-            && volume.set.iter().any(|id| state.node_of_replica(volume, *id) == Some(node.id))
+        volume.in_sync.len() > 1
+            && volume.in_sync.iter().any(|id| state.node_of_replica(volume, *id) == Some(node.id))
             && migrations.iter().all(|migration| migration.volume != volume.id)
     };
     let degraded: Vec<&str> = state.volumes.values().filter(loses_replica).map(|volume| volume.name.as_str()).collect();

@@ -62,7 +62,7 @@ pub(crate) async fn plan_replacement<'a>(
 impl VmService {
     /// Starts copying `vm` to the best other node, to replace its secondary. Does nothing if that is already under way.
     pub(crate) async fn begin_successor(&self, state: &ClusterState, vm: &Vm) -> Result<(), ApiError> {
-        if vm.successor.is_some_and(|successor| successor.of == PairRole::Secondary) {
+        if vm.successor.is_some_and(|successor| successor.role == PairRole::Secondary) {
             return Ok(());
         }
 
@@ -147,11 +147,11 @@ fn already_paired_note(state: &ClusterState, vm: &Vm) -> String {
 fn forecast(node: &Node, epochs: EpochForecast) -> LockstepForecast {
     LockstepForecast {
         node: node.name.clone(),
-        pause_us: micros(epochs.halted).into(),
+        pause_us: micros(epochs.pause).into(),
         delay_us: micros(epochs.delay).into(),
         speed_percent: epochs.speed_percent,
         wire_bytes_per_s: epochs.wire_bytes_per_s,
         copy_ms: epochs.copy_ms,
-        why_not: epochs.stalls,
+        why_not: epochs.failure_reason,
     }
 }

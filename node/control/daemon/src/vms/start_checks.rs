@@ -17,6 +17,6 @@ impl VmService {
 
     /// The VM's bridges that have no working uplink on the node `on`.
     pub(crate) async fn cut_off_bridges(&self, on: NodeId, spec: &VmSpec) -> BTreeSet<String> {
-        self.peers.check_uplinks(on, spec).await.cut_off.into_keys().collect()
+        self.peers.check_uplinks(on, spec).await.uplink_problems.into_keys().collect()
     }
 }

@@ -55,7 +55,7 @@ impl LossDetector<'_> {
 
     /// True if the replica stayed in sync through a rebuild in the last `ms` milliseconds, so that it does work.
     fn has_survived_rebuild(&self, volume: &Volume, id: ReplicaId, ms: u64) -> bool {
-        volume.set.contains(&id) && self.state.operations.values().any(|operation| {
+        volume.in_sync.contains(&id) && self.state.operations.values().any(|operation| {
             matches!(operation.kind, OperationKind::Rebuild { from, .. } if from == Some(id))
                 && matches!(operation.ended, Some((at, OperationResult::Cancelled)) if self.seen.now.abs_diff(at) <= ms)
         })
@@ -97,7 +97,7 @@ impl LossDetector<'_> {
 
         let place = || self.state.pool_location(replica.pool);
         let degraded_ms = replica.degraded_since.map(|since| self.seen.now.saturating_sub(since));
-        if replica.failed.is_some() {
+        if replica.failure.is_some() {
             return Some((format!("the replica in {} has failed", place()), degraded_ms.unwrap_or(u64::MAX)));
         }
         if let Some(ms) = self.seen.failed_pools.get(&replica.pool)
@@ -107,7 +107,7 @@ impl LossDetector<'_> {
         }
 
         // A full pool or a stalled connection counts only once it has cost the replica its place in the in-sync set.
-        if volume.set.contains(&id) {
+        if volume.in_sync.contains(&id) {
             return None;
         }
         let degraded_ms = degraded_ms.unwrap_or(u64::MAX);

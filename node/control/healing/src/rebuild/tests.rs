@@ -83,8 +83,13 @@ fn unsuitable_pools_are_explained() {
     assert_eq!(wait(&cluster, data), "pool n3:fast would be more than 90 % full");
 
     let snapshot = cluster.add_volume(&[1, 2]);
-    let of =
-        VolumeSnapshot { of: data, label: "monday".into(), whole: true, generation: Default::default(), moment: 0 };
+    let of = VolumeSnapshot {
+        source_volume: data,
+        label: "monday".into(),
+        is_finished: true,
+        generation: Default::default(),
+        taken_at: 0,
+    };
     cluster.state.volumes.get_mut(&snapshot).unwrap().snapshot = Some(of);
     cluster.seen.pools.get_mut(&PoolId(3)).unwrap().has_snapshots = false;
     assert_eq!(wait(&cluster, data), "the volume has snapshots, and pool n3:fast does not support them");
@@ -154,10 +159,10 @@ fn replica_follows_an_evacuated_vm_unless_a_user_has_taken_it_away() {
     let left_behind = cluster.add_volume(&[1, 3]);
     let removed = cluster.add_volume(&[1, 2]);
     let vm = cluster.run_vm(1, &[left_behind, removed], Protection::Restart);
-    cluster.record_migration(vm, 2, Some("n1 has lost an uplink"), OperationResult::Relocated);
+    cluster.record_migration(vm, 2, Some("n1 has lost an uplink"), OperationResult::ColdMigrated);
 
     let replica = cluster.replica(removed, 2);
-    let version = cluster.state.volumes[&removed].version;
+    let version = cluster.state.volumes[&removed].set_version;
     cluster.apply_as_user(VolumeCommand::RemoveReplica { volume: removed, replica, version });
     assert_eq!(cluster.start_rebuilds(), [(left_behind, 2)]);
 }
@@ -211,9 +216,11 @@ fn drain_migrates_replicas_even_if_rebuilds_are_off() {
     let mut cluster = TestCluster::new(3);
     let data = cluster.add_volume(&[1, 2]);
     cluster.state.settings.rebuild = RebuildPolicy::Off;
-    cluster
-        .apply(Command::DrainNode { node: node(2), drain: Some(DrainSpec { replicas: true, ..DrainSpec::default() }) });
+    cluster.apply(Command::DrainNode {
+        node: node(2),
+        drain: Some(DrainSpec { evacuates_replicas: true, ..DrainSpec::default() }),
+    });
     assert_eq!(cluster.start_rebuilds(), [(data, 3)]);
-    assert!(cluster.state.volumes[&data].moving.is_some(), "a working replica is compared before it is removed");
+    assert!(cluster.state.volumes[&data].migration.is_some(), "a working replica is compared before it is removed");
     assert_eq!(cluster.start_rebuilds(), []);
 }

@@ -1,4 +1,5 @@
-//! Generates the reference in `docs/vm-settings.md` from the schema of `VmSettings`, the VM file and the CLI definition.
+//! Generates the reference in `docs/vm-settings.md` from the schema of `VmSettings`, the VM file and the CLI
+//! definition.
 
 use std::{env, fs, path::PathBuf};
 

@@ -38,8 +38,8 @@ pub(super) struct VmSettingArgs {
     /// QEMU machine type with its version. A new VM, or '', gets the newest that all nodes support.
     #[arg(long)]
     machine: Option<String>,
-    /// Kernel image, with the same path on every node that may run the VM; '': none. Without one, the firmware boots the
-    /// first volume.
+    /// Kernel image, with the same path on every node that may run the VM; '': none. Without one, the firmware boots
+    /// the first volume.
     #[arg(long, value_name = "PATH", value_hint = ValueHint::AnyPath)]
     kernel: Option<String>,
     /// Initial RAM disk; '': none.

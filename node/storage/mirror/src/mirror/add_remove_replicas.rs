@@ -24,19 +24,19 @@ pub(super) const BITMAP_RUNS_MAX: usize = 65_536;
 impl Mirror {
     /// Adds an empty replica, or keeps a known one that was about to be removed.
     pub(super) fn add_replica(&mut self, replica: ReplicaId) {
-        self.released.remove(&replica);
+        self.retired.remove(&replica);
         let everything = VolumeChunkSet::covering(&(0..self.size));
-        self.peers.entry(replica).or_insert_with(|| MirrorPeer::new(ReplicaSyncState::Out, everything));
+        self.peers.entry(replica).or_insert_with(|| MirrorPeer::new(ReplicaSyncState::OutOfSync, everything));
     }
 
     /// Treats the replica like a failed one, except that it does not catch up again. This takes it out of the in-sync
-    /// set before its removal from the volume. `released` keeps it from resyncing.
-    pub(super) fn release(&mut self, replica: ReplicaId, fx: &mut Vec<MirrorEffect>) {
+    /// set before its removal from the volume. `retired` keeps it from resyncing.
+    pub(super) fn retire_replica(&mut self, replica: ReplicaId, fx: &mut Vec<MirrorEffect>) {
         if self.peers.contains_key(&replica) {
             self.fail_replica(replica, &ReplicaOpError::Io("it is being removed".to_string()), fx);
             // The last healthy replica stays.
             if !self.is_healthy(replica) {
-                self.released.insert(replica);
+                self.retired.insert(replica);
             }
         }
     }
@@ -50,27 +50,27 @@ impl Mirror {
 
         let was_member = self.members.remove(&replica);
         if let Some(peer) = self.peers.get_mut(&replica) {
-            if peer.state != ReplicaSyncState::Out {
-                peer.state = ReplicaSyncState::Out;
+            if peer.state != ReplicaSyncState::OutOfSync {
+                peer.state = ReplicaSyncState::OutOfSync;
                 fx.push(MirrorEffect::Disconnect { replica });
             }
             self.abort_ops(replica, &ReplicaOpError::Io("it was removed from the volume".to_string()), fx);
             self.peers.remove(&replica);
         }
 
-        self.released.remove(&replica);
-        self.prefer.retain(|id| *id != replica);
+        self.retired.remove(&replica);
+        self.read_preference.retain(|id| *id != replica);
         // It will never resync, so nothing has to wait for members to record what it misses.
         self.leave_records.retain(|_, (_, missing)| *missing != replica);
         self.leave_record_retries.retain(|(_, missing)| *missing != replica);
         self.bitmap_updates.retain(|_, (_, outside)| *outside != replica);
-        if self.proposed == Some(replica) {
+        if self.proposed_replica == Some(replica) {
             // The proposal is refused, or void.
-            self.proposed = None;
+            self.proposed_replica = None;
         }
         // Requests in flight or in the queue may have waited only for this replica, so all are examined again.
-        self.review_all = true;
-        self.freed = true;
+        self.must_poll_all = true;
+        self.may_unblock_queue = true;
 
         // A sealed mirror sends nothing; the next one finds the leftover bitmaps in `ResyncPlan::removed`.
         if !self.sealed {
@@ -110,10 +110,10 @@ impl Mirror {
         if !self.bitmap_removals.is_empty() {
             return;
         }
-        // `Recording` is the state before copying; `sent` keeps the request from being repeated.
-        for outside in self.replicas_where(|peer| peer.state == ReplicaSyncState::Recording { sent: false }) {
+        // `RecordingMissing` is the state before copying; `sent` keeps the request from being repeated.
+        for outside in self.replicas_where(|peer| peer.state == ReplicaSyncState::RecordingMissing { sent: false }) {
             if let Some(peer) = self.peers.get_mut(&outside) {
-                peer.state = ReplicaSyncState::Recording { sent: true };
+                peer.state = ReplicaSyncState::RecordingMissing { sent: true };
             }
             for member in self.healthy_replicas() {
                 self.send_bitmap(member, outside, fx);
@@ -139,7 +139,7 @@ impl Mirror {
     ) {
         let Some((member, outside)) = self.bitmap_updates.remove(&tag) else { return };
         // Nothing more to do unless that replica is waiting for this step: it may have failed, or be copying already.
-        let recording = |peer: &MirrorPeer| peer.state == ReplicaSyncState::Recording { sent: true };
+        let recording = |peer: &MirrorPeer| peer.state == ReplicaSyncState::RecordingMissing { sent: true };
         if !self.peers.get(&outside).is_some_and(recording) {
             return;
         }
@@ -160,7 +160,7 @@ impl Mirror {
     /// A new member has acknowledged its join. It now gets the bitmaps of out-of-sync replicas, like the other members.
     pub(super) fn on_join_notice_done(&mut self, replica: ReplicaId, tag: ReplicaOpTag, fx: &mut Vec<MirrorEffect>) {
         self.join_notices.remove(&tag);
-        self.freed = true;
+        self.may_unblock_queue = true;
         for outside in self.replicas_where(|peer| !peer.is_member_or_joining()) {
             self.send_bitmap(replica, outside, fx);
         }

@@ -22,9 +22,9 @@ impl Mirror {
     /// Continues the change tracking of earlier mirrors. Call it before the first event.
     #[must_use]
     pub fn with_changes(mut self, InheritedChanges { changes, lacking }: InheritedChanges) -> Self {
-        assert!(!self.begun, "writes would be missing from the bitmaps");
+        assert!(!self.has_begun, "writes would be missing from the bitmaps");
         self.changes = changes;
-        self.lacking_changes = lacking;
+        self.members_lacking_changes = lacking;
         self
     }
 
@@ -39,7 +39,7 @@ impl Mirror {
         // A read returns what earlier writes leave behind, but a member that fails first never gets them. So the bitmap
         // starts with the ranges of all unfinished writes.
         let mut unsettled = VolumeChunkSet::default();
-        let waiting = self.waiting.iter().map(|(request, _)| request);
+        let waiting = self.queued_requests.iter().map(|(request, _)| request);
         for request in self.in_flight.values().map(|io| &io.request).chain(waiting) {
             if request.kind.is_write() {
                 unsettled.insert(&request.range);
@@ -68,7 +68,7 @@ impl Mirror {
 
     /// True if some member has answered all of its updates.
     pub(super) fn has_updated_member(&self) -> bool {
-        let updates = self.change_updates.iter().filter_map(|tag| self.pending.get(tag));
+        let updates = self.change_updates.iter().filter_map(|tag| self.pending_ops.get(tag));
         self.healthy_replicas().iter().any(|member| updates.clone().all(|update| update.replica != *member))
     }
 
@@ -82,7 +82,7 @@ impl Mirror {
     /// Sends all bitmaps to the members that lack some. These bitmaps have the chunks changed since each backup. Every
     /// member needs them, since any may be the last one left.
     pub(super) fn send_changes(&mut self, fx: &mut Vec<MirrorEffect>) {
-        while let Some(replica) = self.lacking_changes.pop_first() {
+        while let Some(replica) = self.members_lacking_changes.pop_first() {
             // Without bitmaps nothing is sent: the replica's node may be too old to understand it.
             if self.is_healthy(replica) && !self.changes.is_empty() {
                 // `coarsen` rounds each bitmap up to fit in one message. Extra chunks only make a backup read more.

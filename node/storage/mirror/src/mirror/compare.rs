@@ -41,7 +41,7 @@ const WRITE_BLOCK_ATTEMPTS: u32 = 8;
 pub(super) struct ReplicaCompareState {
     /// The remaining range.
     remaining: Range<u64>,
-    authority: ReplicaId,
+    authoritative_replica: ReplicaId,
     repair: bool,
     new_replica: Option<NewReplica>,
     /// The time since which its first piece has waited, or at which writes to it were last held back.
@@ -98,8 +98,8 @@ fn prefix(range: &Range<u64>, bytes: u64) -> Range<u64> {
 
 impl Mirror {
     /// Begins to compare the members' digests in `range`, replacing any running comparison. An empty range only stops
-    /// that one. With `repair`, pieces that differ are copied from `authority`.
-    pub(super) fn compare(&mut self, range: Range<u64>, authority: ReplicaId, repair: bool) {
+    /// that one. With `repair`, pieces that differ are copied from `authoritative_replica`.
+    pub(super) fn compare(&mut self, range: Range<u64>, authoritative_replica: ReplicaId, repair: bool) {
         self.stop_comparing();
         // Align to chunks, the unit of missing data.
         let end = range.end.min(self.size).next_multiple_of(DIRTY_CHUNK_BYTES).min(self.size);
@@ -107,7 +107,7 @@ impl Mirror {
         if !remaining.is_empty() {
             self.comparison = Some(ReplicaCompareState {
                 remaining,
-                authority,
+                authoritative_replica,
                 repair,
                 new_replica: None,
                 since: self.now,
@@ -281,14 +281,14 @@ impl Mirror {
     fn abandon_rounds(&mut self, first: usize) {
         let Some(comparison) = &mut self.comparison else { return };
         // Guest writes may be waiting for these pieces, so the queue is examined again.
-        self.freed = true;
+        self.may_unblock_queue = true;
         // A round that has all its answers has unlocked its range already.
         for round in comparison.rounds.drain(first..).filter(|round| !round.pending.is_empty()) {
             // `false`: it was a read lock, which kept writes out.
-            self.ranges.unlock(&round.range, false);
+            self.range_locks.unlock(&round.range, false);
             for tag in &round.pending {
                 // The request cannot be recalled. `Detached` means that nobody waits for its answer.
-                if let Some(op) = self.pending.get_mut(tag) {
+                if let Some(op) = self.pending_ops.get_mut(tag) {
                     op.purpose = ReplicaOpPurpose::Detached;
                 }
             }
@@ -302,7 +302,7 @@ impl Mirror {
         {
             comparison.blocked = None;
             // Makes the mirror examine the waiting requests again.
-            self.freed = true;
+            self.may_unblock_queue = true;
         }
     }
 
@@ -324,14 +324,17 @@ impl Mirror {
 
         // Pieces shrink when they are in the guest's way, and then go one at a time.
         let is_contended = comparison.must_block || comparison.piece_bytes < self.limits.copy_bytes;
-        // Credit is the byte budget for background work. `finishing` means that the mirror is shutting down.
-        let has_capacity = self.credit > 0 && self.finishing.is_none() && comparison.rounds.len() < self.pieces_max();
+        // Credit is the byte budget for background work. `finishing_since` means that the mirror is shutting down.
+        let has_capacity =
+            self.copy_credit > 0 && self.finishing_since.is_none() && comparison.rounds.len() < self.pieces_max();
         if is_contended || !has_capacity || range.is_empty() {
             return None;
         }
         // The digests would differ without any corruption if a write is in flight there, or a replica still awaits a
         // copy.
-        if self.ranges.conflicts(&range, false) || !self.members_missing(&range).is_empty() || self.awaits_copy(&range)
+        if self.range_locks.conflicts(&range, false)
+            || !self.members_lacking(&range).is_empty()
+            || self.awaits_copy(&range)
         {
             return None;
         }
@@ -349,7 +352,7 @@ impl Mirror {
 
         let Some(comparison) = &mut self.comparison else { return };
         // The byte budget is spent, the mirror is shutting down, or a new replica has not received the piece yet.
-        if self.credit <= 0 || self.finishing.is_some() || awaits_copy {
+        if self.copy_credit <= 0 || self.finishing_since.is_some() || awaits_copy {
             // This wait is not the guest's doing, so it does not count towards blocking writes. And the comparison may
             // not resume soon, so writes do not stay blocked.
             comparison.since = self.now;
@@ -373,7 +376,7 @@ impl Mirror {
         let Some(range) = self.idle_prefix(&remaining, bytes.min(self.piece_bytes_max())) else { return };
 
         // A member that is known to lack data there is brought up to date first, or it would be reported as corrupt.
-        let lacking = self.members_missing(&range);
+        let lacking = self.members_lacking(&range);
         if !lacking.is_empty() {
             for member in lacking {
                 self.copy_now(member, &range, fx);
@@ -384,7 +387,7 @@ impl Mirror {
     }
 
     /// The members that lack data in this range.
-    pub(super) fn members_missing(&self, range: &Range<u64>) -> Vec<ReplicaId> {
+    pub(super) fn members_lacking(&self, range: &Range<u64>) -> Vec<ReplicaId> {
         let lacks = |id: &ReplicaId| self.peers.get(id).is_some_and(|peer| peer.missing.overlaps(range));
         self.healthy_replicas().into_iter().filter(lacks).collect()
     }
@@ -392,7 +395,7 @@ impl Mirror {
     /// Asks every member for the digest of a piece.
     fn begin_round(&mut self, range: Range<u64>, fx: &mut Vec<MirrorEffect>) {
         // Comparisons share the rate limit with resync copies.
-        self.charge(range.end - range.start);
+        self.charge_credit(range.end - range.start);
         let mut replicas = self.healthy_replicas();
         // The target of a storage migration takes part even before it is a member.
         if let Some(new) = self.new_replica()
@@ -414,7 +417,7 @@ impl Mirror {
         // The last answer unlocks the range, so a round without requests must not lock it.
         if !pending.is_empty() {
             // A read lock (`false`) keeps writes out, so that all replicas hash the same content.
-            self.ranges.lock(&range, false);
+            self.range_locks.lock(&range, false);
         }
         if let Some(comparison) = &mut self.comparison {
             comparison.rounds.push_back(ReplicaDigestRound { range, pending, digests: BTreeMap::new() });
@@ -430,7 +433,7 @@ impl Mirror {
         loop {
             let range = prefix(rest, bytes);
             // `false` asks as a reader: the guest's reads do not disturb a comparison.
-            if !self.ranges.conflicts(&range, false) {
+            if !self.range_locks.conflicts(&range, false) {
                 return Some(range);
             }
             // A chunk is the smallest unit that can be recorded as missing and repaired.
@@ -445,10 +448,10 @@ impl Mirror {
     pub(super) fn on_digest(&mut self, tag: ReplicaOpTag, digest: DiskRangeDigest, fx: &mut Vec<MirrorEffect>) {
         // An unknown tag was aborted. `Detached` marks the request for an abandoned piece: it still has to leave
         // `pending`, and `finish_digest` then ignores it.
-        if let Some(&PendingReplicaOp { replica, purpose, .. }) = self.pending.get(&tag)
+        if let Some(&PendingReplicaOp { replica, purpose, .. }) = self.pending_ops.get(&tag)
             && matches!(purpose, ReplicaOpPurpose::Digest | ReplicaOpPurpose::Detached)
         {
-            self.pending.remove(&tag);
+            self.pending_ops.remove(&tag);
             self.finish_digest(replica, tag, Some(digest), fx);
         }
     }
@@ -470,8 +473,8 @@ impl Mirror {
         }
         // All replicas have read the piece. Release its read lock, and examine the waiting guest requests again.
         if round.pending.is_empty() {
-            self.freed = true;
-            self.ranges.unlock(&round.range, false);
+            self.may_unblock_queue = true;
+            self.range_locks.unlock(&round.range, false);
         }
 
         // Pieces are reported in order, so a finished one waits for those before it.
@@ -487,13 +490,13 @@ impl Mirror {
         let ReplicaDigestRound { range, mut digests, .. } = round;
         // Ignore replicas that have left meanwhile.
         digests.retain(|id, _| self.is_healthy(*id) || self.new_replica() == Some(*id));
-        let Some(&ReplicaCompareState { authority, repair, .. }) = self.comparison.as_ref() else { return };
+        let Some(&ReplicaCompareState { authoritative_replica, repair, .. }) = self.comparison.as_ref() else { return };
 
         // The new replica of a storage migration is verified only if both it and a member have sent a digest. The last
         // member stays in the set when it fails, so nothing else would show that it took no part.
         let has_both_sides = self.new_replica().is_none_or(|new| digests.contains_key(&new) && digests.len() > 1);
         // If the authority sent none, any digest will do to detect a difference.
-        let reference = match digests.get(&authority).or(digests.values().next()) {
+        let reference = match digests.get(&authoritative_replica).or(digests.values().next()) {
             Some(digest) if has_both_sides => *digest,
             Some(_) | None => return self.finish_piece(range, Err(ReplicaCompareError::NoDigest), None, fx),
         };
@@ -501,7 +504,7 @@ impl Mirror {
             digests.iter().filter(|(_, digest)| **digest != reference).map(|(id, _)| *id).collect();
 
         // Without the authority nobody knows which replica is wrong.
-        if repair && digests.contains_key(&authority) && !differing.is_empty() {
+        if repair && digests.contains_key(&authoritative_replica) && !differing.is_empty() {
             self.repair(&range, &differing, fx);
         }
         self.finish_piece(range, Ok(differing), Some(reference), fx);
@@ -517,7 +520,7 @@ impl Mirror {
         }
         // The extent becomes active there with the first copy, and settles after a flush. The mirror tracks that dirty
         // mark here, or it would never tell the replica to clear it.
-        self.hot_extents.inherit(&ExtentSet::covering(range));
+        self.hot_extents.add_diverged(&ExtentSet::covering(range));
         for id in differing {
             self.copy_now(*id, range, fx);
         }

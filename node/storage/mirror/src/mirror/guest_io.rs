@@ -10,7 +10,7 @@ use pollux_wire::id::ReplicaId;
 
 use super::{
     Mirror, MirrorInitiatedFlush, MirrorLimits, PendingReplicaOp, ReplicaOpPurpose,
-    in_sync_set::ReplicaSyncState::{Failing, Joining, Member, Out, Recording, Resyncing},
+    in_sync_set::ReplicaSyncState::{Failing, Joining, Member, OutOfSync, RecordingMissing, Resyncing},
     in_sync_set::{InSyncJoinStep, MirrorPeer},
 };
 use crate::{
@@ -35,12 +35,12 @@ pub(super) struct InFlightMirrorIo {
     pub(super) request: GuestIoRequest,
     pub(super) result: Option<RequestResult>,
     since: Millis,
-    parts: BTreeMap<ReplicaId, ReplicaOpState>,
+    replica_ops: BTreeMap<ReplicaId, ReplicaOpState>,
     /// The set when the request began, plus the replicas that it was sent to. A replica that joins later gets the data
     /// by resync.
     involved: BTreeSet<ReplicaId>,
     /// For a flush: the clock when it began.
-    covers: u64,
+    covered_clock: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,19 +62,19 @@ impl ReplicaOpState {
 impl InFlightMirrorIo {
     /// True if one of these replicas has not answered yet.
     pub(super) fn is_pending_on(&self, replicas: &BTreeSet<ReplicaId>) -> bool {
-        self.parts.iter().any(|(id, state)| *state == ReplicaOpState::Pending && replicas.contains(id))
+        self.replica_ops.iter().any(|(id, state)| *state == ReplicaOpState::Pending && replicas.contains(id))
     }
 
     fn is_pending_anywhere(&self) -> bool {
-        self.parts.values().any(|state| *state == ReplicaOpState::Pending)
+        self.replica_ops.values().any(|state| *state == ReplicaOpState::Pending)
     }
 
     fn is_done_on(&self, replica: ReplicaId) -> bool {
-        self.parts.get(&replica) == Some(&ReplicaOpState::Done)
+        self.replica_ops.get(&replica) == Some(&ReplicaOpState::Done)
     }
 
     fn is_done_anywhere(&self) -> bool {
-        self.parts.values().any(|state| *state == ReplicaOpState::Done)
+        self.replica_ops.values().any(|state| *state == ReplicaOpState::Done)
     }
 
     /// True if the guest has been told that the request succeeded.
@@ -105,45 +105,45 @@ impl QueuedRanges {
 }
 
 impl Mirror {
-    /// Queues a guest request for `admit`, or rejects it if its range is invalid.
-    pub(super) fn request(&mut self, request: GuestIoRequest, fx: &mut Vec<MirrorEffect>) {
+    /// Queues a guest request for `admit_requests`, or rejects it if its range is invalid.
+    pub(super) fn queue_request(&mut self, request: GuestIoRequest, fx: &mut Vec<MirrorEffect>) {
         if request.range.end > self.size || request.range.start > request.range.end {
             let result = Err(ReplicaOpError::Io("the range is outside the volume".into()));
             fx.push(MirrorEffect::Reply { request: request.id, result });
             return;
         }
         // The request's timeout counts from now, including its time in the queue (safety rule 16).
-        self.waiting.push_back((request, self.now));
+        self.queued_requests.push_back((request, self.now));
     }
 
     /// Begins every request that does not have to wait for one in flight, or an earlier one. Examines all waiting
     /// requests if something has ended, otherwise only new ones.
-    pub(super) fn admit(&mut self, fx: &mut Vec<MirrorEffect>) {
-        // `freed` says that something has ended since the last call. If not, the first `blocked_count` requests are
-        // still blocked.
-        let still_blocked = if self.freed { 0 } else { self.blocked_count.min(self.waiting.len()) };
-        self.freed = false;
+    pub(super) fn admit_requests(&mut self, fx: &mut Vec<MirrorEffect>) {
+        // `may_unblock_queue` says that something has ended since the last call. If not, the first `blocked_count`
+        // requests are still blocked.
+        let still_blocked = if self.may_unblock_queue { 0 } else { self.blocked_count.min(self.queued_requests.len()) };
+        self.may_unblock_queue = false;
 
         // Blocked requests matter only if there are others behind them.
         let mut ahead = QueuedRanges::default();
-        if still_blocked < self.waiting.len() {
-            for (request, _) in self.waiting.iter().take(still_blocked) {
+        if still_blocked < self.queued_requests.len() {
+            for (request, _) in self.queued_requests.iter().take(still_blocked) {
                 ahead.insert(request);
             }
         }
 
         // `ahead` collects the ranges of requests that stay queued, so that no conflicting request overtakes them.
         let mut later = VecDeque::new();
-        for (request, since) in self.waiting.split_off(still_blocked) {
+        for (request, since) in self.queued_requests.split_off(still_blocked) {
             if self.try_admit(&request, since, &ahead, fx) {
-                self.begin(request, since, fx);
+                self.begin_request(request, since, fx);
             } else {
                 ahead.insert(&request);
                 later.push_back((request, since));
             }
         }
-        self.waiting.append(&mut later);
-        self.blocked_count = self.waiting.len();
+        self.queued_requests.append(&mut later);
+        self.blocked_count = self.queued_requests.len();
     }
 
     /// True if the request may begin. Otherwise this starts whatever can clear its way. `since` is its arrival time,
@@ -163,7 +163,7 @@ impl Mirror {
         if is_blocked && self.now.saturating_sub(since) >= STALL_MS {
             let yielded = self.yield_to_guest(range, fx);
             // Stragglers are acknowledged writes that only a resyncing replica has yet to finish.
-            let abandoned = self.abandon_stragglers(range, fx);
+            let abandoned = self.abandon_non_member_writes(range, fx);
             if yielded || abandoned {
                 is_blocked = self.is_blocked(range, is_write);
             }
@@ -180,13 +180,13 @@ impl Mirror {
 
     /// True if a request has to wait for something in flight, or about to begin.
     fn is_blocked(&self, range: &Range<u64>, is_write: bool) -> bool {
-        self.ranges.conflicts(range, is_write) || (is_write && self.is_write_blocked(range))
+        self.range_locks.conflicts(range, is_write) || (is_write && self.is_write_blocked(range))
     }
 
     /// Stops waiting for changes that have been answered and are only in flight to replicas outside the set: those lack
     /// the range from now on. True if there were any. This unlocks `range` for a waiting guest request, so that a slow
     /// resync target cannot stall the guest.
-    fn abandon_stragglers(&mut self, range: &Range<u64>, fx: &mut Vec<MirrorEffect>) -> bool {
+    fn abandon_non_member_writes(&mut self, range: &Range<u64>, fx: &mut Vec<MirrorEffect>) -> bool {
         // Only a resyncing replica receives writes without the guest having to wait for its answer.
         if !self.peers.values().any(|peer| peer.state == Resyncing) {
             return false;
@@ -203,18 +203,18 @@ impl Mirror {
 
         for id in &abandoned {
             let Some(io) = self.in_flight.get(id) else { continue };
-            for (tag, op) in &self.pending {
+            for (tag, op) in &self.pending_ops {
                 if op.purpose != ReplicaOpPurpose::Request(*id) {
                     continue;
                 }
                 // The write may still land there, on top of newer data. So the range is copied again after that.
-                self.stragglers.insert(*tag, (op.replica, io.request.range.clone()));
+                self.abandoned_writes.insert(*tag, (op.replica, io.request.range.clone()));
                 if let Some(peer) = self.peers.get_mut(&op.replica) {
                     peer.missing.insert(&io.request.range);
                 }
             }
             // Its answer stands; it has ended everywhere else.
-            self.retire(*id, fx);
+            self.forget_request(*id, fx);
         }
         !abandoned.is_empty()
     }
@@ -229,7 +229,7 @@ impl Mirror {
             return false;
         }
 
-        let lacking = self.members_missing(range);
+        let lacking = self.members_lacking(range);
         for member in &lacking {
             self.copy_now(*member, range, fx);
         }
@@ -242,14 +242,14 @@ impl Mirror {
     fn admit_extents(&mut self, range: &Range<u64>, fx: &mut Vec<MirrorEffect>) -> bool {
         // The write might overtake an update on its way to a replica, which would then erase the write's mark or its
         // changed blocks (safety rules 14 and 31).
-        if self.has_mark_update(range) || !self.change_updates.is_empty() {
+        if self.overlaps_settling_extents(range) || !self.change_updates.is_empty() {
             return false;
         }
 
         // Cold extents are not marked yet. A write without any does not raise the count.
         let cold = self.hot_extents.count_cold(range);
         let hot = self.hot_extents.len() + cold;
-        if cold == 0 || hot <= self.limits.hot_max {
+        if cold == 0 || hot <= self.limits.hot_extents_max {
             return true;
         }
 
@@ -260,11 +260,11 @@ impl Mirror {
         }
         // Up to twice as many during a flush. Extents that cannot settle may exceed the limit, since stopping the guest
         // would be worse.
-        hot <= 2 * self.limits.hot_max || self.flush.is_none()
+        hot <= 2 * self.limits.hot_extents_max || self.own_flush.is_none()
     }
 
     /// True if a replica is being told about extents that have settled, and the change concerns them.
-    fn has_mark_update(&self, range: &Range<u64>) -> bool {
+    fn overlaps_settling_extents(&self, range: &Range<u64>) -> bool {
         let touches = |settled: &ExtentSet| ExtentSet::indices(range).any(|extent| settled.contains(extent));
         // A join notice lists the extents that stay active, and clears all others.
         let exceeds = |hot: &ExtentSet| ExtentSet::indices(range).any(|extent| !hot.contains(extent));
@@ -272,18 +272,18 @@ impl Mirror {
     }
 
     /// Starts an admitted guest request, which arrived at `since`.
-    fn begin(&mut self, request: GuestIoRequest, since: Millis, fx: &mut Vec<MirrorEffect>) {
+    fn begin_request(&mut self, request: GuestIoRequest, since: Millis, fx: &mut Vec<MirrorEffect>) {
         let id = request.id;
         let kind = request.kind;
         // Overlapping writes could reach two replicas in different orders, so the range stays locked until the end.
-        self.ranges.lock(&request.range, kind.is_write());
+        self.range_locks.lock(&request.range, kind.is_write());
         let mut io = InFlightMirrorIo {
             request,
             result: None,
             since,
-            parts: BTreeMap::new(),
+            replica_ops: BTreeMap::new(),
             // The number of writes completed so far. If this request is a flush, it makes those durable.
-            covers: self.hot_extents.now(),
+            covered_clock: self.hot_extents.change_clock(),
             // The replicas that must confirm the request. A read needs just one answer, from any member.
             involved: if kind == MirrorGuestIoKind::Read { BTreeSet::new() } else { self.required_replicas() },
         };
@@ -299,13 +299,13 @@ impl Mirror {
             MirrorGuestIoKind::Flush => {
                 for replica in self.flush_targets() {
                     self.submit(replica, ReplicaOpPurpose::Request(id), ReplicaOp::Flush, 0..0, fx);
-                    io.parts.insert(replica, ReplicaOpState::Pending);
+                    io.replica_ops.insert(replica, ReplicaOpState::Pending);
                 }
             }
         }
 
         self.in_flight.insert(id, io);
-        self.touched.push(id);
+        self.requests_to_poll.push(id);
     }
 
     /// Sends a write to the replicas that can take it, and records that the others lack it.
@@ -313,7 +313,7 @@ impl Mirror {
         let range = &io.request.range;
         // Replicas may differ in these 4 MiB extents until the write is flushed everywhere. They stay marked until
         // then, so that a resync after a crash copies them (safety rule 14).
-        self.hot_extents.begin(range);
+        self.hot_extents.begin_change(range);
         // The next incremental backup must include the range (safety rule 31).
         self.changes.record(range);
 
@@ -329,15 +329,20 @@ impl Mirror {
 
         for replica in targets {
             self.submit(replica, ReplicaOpPurpose::Request(io.request.id), op.clone(), range.clone(), fx);
-            // `parts` tracks each replica's answer. A resyncing target is added to `involved`, so that its answer
+            // `replica_ops` tracks each replica's answer. A resyncing target is added to `involved`, so that its answer
             // counts if it starts to join the in-sync set meanwhile.
-            io.parts.insert(replica, ReplicaOpState::Pending);
+            io.replica_ops.insert(replica, ReplicaOpState::Pending);
             io.involved.insert(replica);
         }
     }
 
     /// Records a replica's answer to its part of the guest request `id`.
-    pub(super) fn on_op_done(&mut self, id: GuestIoId, replica: ReplicaId, outcome: Result<(), ReplicaOpError>) {
+    pub(super) fn on_request_part_done(
+        &mut self,
+        id: GuestIoId,
+        replica: ReplicaId,
+        outcome: Result<(), ReplicaOpError>,
+    ) {
         // The request is gone if the mirror has stopped waiting for this replica.
         let Some(io) = self.in_flight.get_mut(&id) else { return };
         if io.request.kind.is_write()
@@ -358,9 +363,9 @@ impl Mirror {
             Ok(()) => ReplicaOpState::Done,
             Err(failure) => ReplicaOpState::Failed(failure),
         };
-        io.parts.insert(replica, state);
+        io.replica_ops.insert(replica, state);
         // `poll_requests` then decides whether the guest can have its answer.
-        self.touched.push(id);
+        self.requests_to_poll.push(id);
     }
 
     /// Marks the replica's completed parts of in-flight writes as failed, because its host has rebooted and may have
@@ -372,9 +377,10 @@ impl Mirror {
                 if io.is_acknowledged() {
                     in_time = false;
                 }
-                io.parts.insert(replica, ReplicaOpState::Failed(ReplicaOpError::Io("its host has rebooted".into())));
+                io.replica_ops
+                    .insert(replica, ReplicaOpState::Failed(ReplicaOpError::Io("its host has rebooted".into())));
                 // `poll_requests` then evaluates the request again.
-                self.touched.push(*id);
+                self.requests_to_poll.push(*id);
             }
         }
         in_time
@@ -384,8 +390,8 @@ impl Mirror {
     pub(super) fn poll_requests(&mut self, fx: &mut Vec<MirrorEffect>) {
         // Normally only requests whose state has changed are examined. After a change of the in-sync set all are, since
         // any of them may have waited for a replica that has left.
-        let mut touched = core::mem::take(&mut self.touched);
-        if core::mem::take(&mut self.review_all) {
+        let mut touched = core::mem::take(&mut self.requests_to_poll);
+        if core::mem::take(&mut self.must_poll_all) {
             touched = self.in_flight.keys().copied().collect();
         }
 
@@ -407,7 +413,7 @@ impl Mirror {
             // it there.
             let Some(io) = self.in_flight.get(&id) else { continue };
             if io.result.is_some() && !io.is_pending_anywhere() {
-                self.retire(id, fx);
+                self.forget_request(id, fx);
             }
         }
     }
@@ -430,8 +436,8 @@ impl Mirror {
 
         // A failed replica normally leaves the set, and the request then succeeds without it. The request fails if no
         // replica is left to succeed on, or if a failed one stays because it is the last with all data.
-        let failure_of = |replica: &ReplicaId| io.parts.get(replica).and_then(ReplicaOpState::failure);
-        let is_pending = needed().any(|replica| io.parts.get(replica) == Some(&ReplicaOpState::Pending));
+        let failure_of = |replica: &ReplicaId| io.replica_ops.get(replica).and_then(ReplicaOpState::failure);
+        let is_pending = needed().any(|replica| io.replica_ops.get(replica) == Some(&ReplicaOpState::Pending));
         if is_pending {
             return None;
         }
@@ -457,16 +463,16 @@ impl Mirror {
         }
 
         let range = io.request.range.clone();
-        // `parts` has the replicas that were asked already; all of them have failed. Only healthy members of the
+        // `replica_ops` has the replicas that were asked already; all of them have failed. Only healthy members of the
         // in-sync set are certain to have every acknowledged write.
-        let untried = |replica: &ReplicaId| !io.parts.contains_key(replica);
+        let untried = |replica: &ReplicaId| !io.replica_ops.contains_key(replica);
         let Some(next) = self.healthy_replicas().into_iter().find(untried) else {
-            let failure = io.parts.values().find_map(ReplicaOpState::failure).cloned();
+            let failure = io.replica_ops.values().find_map(ReplicaOpState::failure).cloned();
             return Some(Err(failure.unwrap_or_else(|| ReplicaOpError::Io("no replica can be read".into()))));
         };
         self.submit(next, ReplicaOpPurpose::Request(id), ReplicaOp::Read, range, fx);
         if let Some(io) = self.in_flight.get_mut(&id) {
-            io.parts.insert(next, ReplicaOpState::Pending);
+            io.replica_ops.insert(next, ReplicaOpState::Pending);
         }
         None
     }
@@ -487,7 +493,7 @@ impl Mirror {
         // A flush says nothing about a replica that began to join after it was sent.
         let flushed_all =
             result.is_ok() && io.request.kind == MirrorGuestIoKind::Flush && required.is_subset(&io.involved);
-        let covers = io.covers;
+        let covers = io.covered_clock;
         io.result = Some(result.clone());
         fx.push(MirrorEffect::Reply { request: id, result });
 
@@ -505,12 +511,12 @@ impl Mirror {
     }
 
     /// Forgets a request for which nothing is awaited any more, and unlocks its range.
-    fn retire(&mut self, id: GuestIoId, fx: &mut Vec<MirrorEffect>) {
+    fn forget_request(&mut self, id: GuestIoId, fx: &mut Vec<MirrorEffect>) {
         let Some(io) = self.in_flight.remove(&id) else { return };
         let is_write = io.request.kind.is_write();
         // Waiting requests are examined again, since the range becomes free.
-        self.freed = true;
-        self.ranges.unlock(&io.request.range, is_write);
+        self.may_unblock_queue = true;
+        self.range_locks.unlock(&io.request.range, is_write);
         if is_write {
             // A failed write may have reached only some replicas, so they must be made equal again.
             if !io.is_acknowledged() {
@@ -518,7 +524,7 @@ impl Mirror {
             }
             // The next flush may clear the dirty marks of these regions. `changed_at` triggers one once the guest is
             // idle.
-            self.hot_extents.end(&io.request.range);
+            self.hot_extents.end_change(&io.request.range);
             self.changed_at = self.now;
         }
     }
@@ -545,7 +551,7 @@ impl Mirror {
                     Joining(InSyncJoinStep::Draining(_) | InSyncJoinStep::Flushing(_)) => peer.state = Resyncing,
                     // Its join may be committed at any moment.
                     Joining(InSyncJoinStep::Proposed) => too_late.push(*id),
-                    Member | Failing { .. } | Out | Recording { .. } | Resyncing => {}
+                    Member | Failing { .. } | OutOfSync | RecordingMissing { .. } | Resyncing => {}
                 }
             }
         }
@@ -571,8 +577,8 @@ impl Mirror {
 
     /// A flush that began at `covers` has reached every replica of the set.
     fn mark_stable(&mut self, covers: u64) {
-        self.stable = self.stable.max(covers);
-        self.flushed = true;
+        self.stable_clock = self.stable_clock.max(covers);
+        self.has_flushed_once = true;
     }
 
     /// True if nothing has changed since the beginning of the last flush that reached every replica of the set, and
@@ -582,30 +588,30 @@ impl Mirror {
         // Its copy will be a write that no flush has covered.
         let member_lacks_data =
             self.peers.iter().any(|(id, peer)| self.members.contains(id) && !peer.missing.is_empty());
-        // `flushed` is false until the first complete flush, since an earlier writer may have left unflushed data.
-        // `stable` counts the changes that a flush has covered, and `now()` all that have ended.
-        let is_stable = self.flushed && self.stable == self.hot_extents.now();
+        // `has_flushed_once` is false until the first complete flush, since an earlier writer may have left unflushed
+        // data. `stable_clock` counts the changes that a flush has covered, and `now()` all that have ended.
+        let is_stable = self.has_flushed_once && self.stable_clock == self.hot_extents.change_clock();
         is_stable && !is_writing && !member_lacks_data && self.copies.is_empty()
     }
 
     /// Begins a flush that the guest did not ask for. It lets the mirror clear the dirty marks of extents (4 MiB
-    /// regions), until only `keep` are left to copy after a crash.
-    pub(super) fn start_flush(&mut self, keep: usize, fx: &mut Vec<MirrorEffect>) {
+    /// regions), until only `keep_hot` are left to copy after a crash.
+    pub(super) fn start_flush(&mut self, keep_hot: usize, fx: &mut Vec<MirrorEffect>) {
         self.flushed_at = Some(self.now);
         // A count of completed writes, not a time. The flush guarantees nothing for writes that complete later.
-        let covers = self.hot_extents.now();
+        let covered_clock = self.hot_extents.change_clock();
         let replicas = self.flush_targets();
         let mut pending = BTreeSet::new();
         for replica in &replicas {
             pending.insert(self.submit(*replica, ReplicaOpPurpose::InternalFlush, ReplicaOp::Flush, 0..0, fx));
         }
-        self.flush = Some(MirrorInitiatedFlush { covers, keep, replicas, pending });
+        self.own_flush = Some(MirrorInitiatedFlush { covered_clock, keep_hot, replicas, pending });
     }
 
     /// Handles one replica's answer to the mirror's own flush. Once all have succeeded, the flushed extents (4 MiB
     /// regions) settle: their dirty marks are cleared.
     pub(super) fn on_flush_done(&mut self, tag: ReplicaOpTag, ok: bool, fx: &mut Vec<MirrorEffect>) {
-        let Some(flush) = &mut self.flush else { return };
+        let Some(flush) = &mut self.own_flush else { return };
         if !flush.pending.remove(&tag) {
             // The answer belongs to an earlier flush, which has failed on another replica.
             return;
@@ -615,9 +621,11 @@ impl Mirror {
             return;
         }
 
-        let Some(MirrorInitiatedFlush { covers, keep, replicas, .. }) = self.flush.take() else { return };
+        let Some(MirrorInitiatedFlush { covered_clock, keep_hot, replicas, .. }) = self.own_flush.take() else {
+            return;
+        };
         // Writes may have waited for this flush to end, so the queue is examined again.
-        self.freed = true;
+        self.may_unblock_queue = true;
         self.flush_failed = !ok;
         if !ok {
             return;
@@ -629,15 +637,15 @@ impl Mirror {
             return;
         }
         // Remembered so that the flush is not repeated while nothing has changed.
-        self.flush_covered = Some((covers, keep));
-        self.mark_stable(covers);
-        self.settle(covers, keep, fx);
+        self.last_flush_coverage = Some((covered_clock, keep_hot));
+        self.mark_stable(covered_clock);
+        self.settle(covered_clock, keep_hot, fx);
     }
 
     /// Number of extents that stay hot when there are too many. If all settled, a guest that writes in many places
     /// would have to wait for each to be marked again.
     fn hot_target(&self) -> usize {
-        self.limits.hot_max - self.limits.hot_max / 4
+        self.limits.hot_extents_max - self.limits.hot_extents_max / 4
     }
 
     fn can_settle(&self) -> bool {
@@ -673,13 +681,13 @@ impl Mirror {
         self.fail_overdue_requests(fx);
 
         // Resend what members failed to store about replicas that have left or joined.
-        self.retry_records(fx);
+        self.retry_leave_records(fx);
         self.retry_join_notices(fx);
         // Flush replicas that are resyncing, so that their progress survives a lost connection.
-        self.checkpoint(fx);
+        self.flush_resyncing_replicas(fx);
 
         // Time alone can unblock a waiting request: see `STALL_MS`.
-        self.freed = true;
+        self.may_unblock_queue = true;
 
         // Flush an idle volume and clear all its dirty marks, so that a crash leaves nothing to copy.
         let is_idle = self.now.saturating_sub(self.changed_at) >= IDLE_MS;
@@ -699,10 +707,10 @@ impl Mirror {
         for id in overdue {
             self.reply(id, Err(ReplicaOpError::Timeout(timeout_ms)), fx);
             // The request keeps its range locked until every replica has answered, since it may still take effect.
-            self.touched.push(id);
+            self.requests_to_poll.push(id);
         }
 
-        self.waiting.retain(|(request, since)| {
+        self.queued_requests.retain(|(request, since)| {
             let late = is_overdue(*since);
             if late {
                 fx.push(MirrorEffect::Reply { request: request.id, result: Err(ReplicaOpError::Timeout(timeout_ms)) });
@@ -719,10 +727,11 @@ impl Mirror {
     pub(super) fn flush_may_settle(&self, pause_ms: Millis, keep: usize) -> bool {
         let has_paused = self.flushed_at.is_none_or(|at| self.now.saturating_sub(at) >= pause_ms);
         // No write has completed since the last flush began, and that flush aimed at as few marks, or fewer.
-        let redundant =
-            self.flush_covered.is_some_and(|(covers, kept)| covers == self.hot_extents.now() && kept <= keep);
+        let redundant = self
+            .last_flush_coverage
+            .is_some_and(|(covers, kept)| covers == self.hot_extents.change_clock() && kept <= keep);
         // At least one extent must have no write in flight, and be equal on all members.
-        self.flush.is_none()
+        self.own_flush.is_none()
             && has_paused
             && !redundant
             && self.hot_extents.may_settle(|extent| self.is_diverged(extent))
@@ -736,7 +745,7 @@ impl Mirror {
         let limit = if self.now < self.lockstep_until { lockstep_lag_ms } else { lag_ms };
 
         let mut late: BTreeMap<ReplicaId, Millis> = BTreeMap::new();
-        for (tag, op) in &self.pending {
+        for (tag, op) in &self.pending_ops {
             let waited = self.now.saturating_sub(op.since);
             // If all members are equally slow, evicting one gains nothing. `is_lagging` excludes that, except for
             // reads.
@@ -754,7 +763,7 @@ impl Mirror {
         let Some(peer) = self.peers.get(&op.replica) else { return false };
         match (&peer.state, op.purpose) {
             // These replicas are out of service already.
-            (Failing { .. } | Out | Recording { .. }, _) => false,
+            (Failing { .. } | OutOfSync | RecordingMissing { .. }, _) => false,
             // These are still catching up or joining, so they are never the only replica with the data.
             (Resyncing | Joining(_), _) => true,
             // A read goes to only one member, and another one can serve it instead.
@@ -776,16 +785,16 @@ impl Mirror {
         let in_flight = core::mem::take(&mut self.in_flight);
         // A request with a result has had its reply, and must not get a second one.
         let begun = in_flight.into_values().filter(|io| io.result.is_none()).map(|io| io.request.id);
-        let waiting = core::mem::take(&mut self.waiting);
+        let waiting = core::mem::take(&mut self.queued_requests);
         for request in begun.chain(waiting.into_iter().map(|(request, _)| request.id)) {
             fx.push(MirrorEffect::Reply { request, result: Err(ReplicaOpError::Fenced) });
         }
 
         // Late answers from the replicas are ignored from here on.
-        self.pending.clear();
+        self.pending_ops.clear();
         self.copies.clear();
         self.comparison = None;
         self.leave_records.clear();
-        self.flush = None;
+        self.own_flush = None;
     }
 }

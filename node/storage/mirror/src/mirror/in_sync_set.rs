@@ -8,7 +8,7 @@ use alloc::{
 
 use pollux_wire::id::ReplicaId;
 
-use self::ReplicaSyncState::{Failing, Joining, Member, Out, Recording, Resyncing};
+use self::ReplicaSyncState::{Failing, Joining, Member, OutOfSync, RecordingMissing, Resyncing};
 use super::{Mirror, ReplicaOpPurpose};
 use crate::{
     bitmap::{ExtentSet, VolumeChunkSet},
@@ -35,9 +35,9 @@ pub(super) enum ReplicaSyncState {
     /// Possibly still in the set; it gets no more requests, and awaits removal through the log.
     Failing { reason: String },
     /// Outside the set, without requests.
-    Out,
+    OutOfSync,
     /// Outside the set; the members are recording its missing data, or will be asked to.
-    Recording { sent: bool },
+    RecordingMissing { sent: bool },
     /// Outside the set; it receives new writes, and its missing data is being copied.
     Resyncing,
     /// Fully synced, and its replies are required; it awaits admission through the log.
@@ -94,9 +94,9 @@ impl Mirror {
             return;
         }
         // The guest can go on only if no acknowledged write was lost. A write without an answer can still fail.
-        // `stable` counts the changes that a flush has covered, and `now()` all that have ended. Writes that are still
-        // in flight are in neither count, so the second check covers them.
-        let had_unflushed_writes = self.stable < self.hot_extents.now();
+        // `stable_clock` counts the changes that a flush has covered, and `change_clock()` all that have ended. Writes
+        // that are still in flight are in neither count, so the second check covers them.
+        let had_unflushed_writes = self.stable_clock < self.hot_extents.change_clock();
         if had_unflushed_writes || !self.retract_acknowledgements(replica) {
             self.stop(MirrorStopReason::Rebooted, fx);
         }
@@ -133,13 +133,13 @@ impl Mirror {
                 fx.push(MirrorEffect::Disconnect { replica });
             }
             // It was still catching up and is not in the set, so no log entry is needed.
-            Recording { .. } | Resyncing | Joining(_) => {
-                peer.state = Out;
+            RecordingMissing { .. } | Resyncing | Joining(_) => {
+                peer.state = OutOfSync;
                 fx.push(MirrorEffect::Disconnect { replica });
                 fx.push(MirrorEffect::ResyncFailed { replica, reason });
             }
             // Its failure has been handled already.
-            Failing { .. } | Out => return,
+            Failing { .. } | OutOfSync => return,
         }
         self.abort_ops(replica, failure, fx);
     }
@@ -152,22 +152,22 @@ impl Mirror {
 
     /// Fails all requests to a replica, and records the data that it lacks as a result.
     pub(super) fn abort_ops(&mut self, replica: ReplicaId, failure: &ReplicaOpError, fx: &mut Vec<MirrorEffect>) {
-        let ops = self.pending.iter().filter(|(_, op)| op.replica == replica);
+        let ops = self.pending_ops.iter().filter(|(_, op)| op.replica == replica);
         let aborted: Vec<(ReplicaOpTag, ReplicaOpPurpose)> = ops.map(|(tag, op)| (*tag, op.purpose)).collect();
         for (tag, purpose) in aborted {
-            self.pending.remove(&tag);
+            self.pending_ops.remove(&tag);
             // Stragglers are writes that the guest no longer waits for, but that still block copies to their range.
-            self.stragglers.remove(&tag);
+            self.abandoned_writes.remove(&tag);
             // No answer will be accepted any more, so each operation's cleanup runs here, as if it had failed.
             match purpose {
-                ReplicaOpPurpose::Request(request) => self.on_op_done(request, replica, Err(failure.clone())),
+                ReplicaOpPurpose::Request(request) => self.on_request_part_done(request, replica, Err(failure.clone())),
                 ReplicaOpPurpose::RecordLeave => self.on_record_failed(tag),
                 ReplicaOpPurpose::Copy(copy) => self.advance_copy(copy, tag, false, fx),
                 ReplicaOpPurpose::InternalFlush => self.on_flush_done(tag, false, fx),
-                ReplicaOpPurpose::Settling => self.settling_failed(replica, tag),
+                ReplicaOpPurpose::Settling => self.on_settling_failed(replica, tag),
                 ReplicaOpPurpose::JoinNotice => self.on_join_notice_failed(replica, tag),
-                ReplicaOpPurpose::Checkpoint => {
-                    self.checkpoints.remove(&tag);
+                ReplicaOpPurpose::ResyncFlush => {
+                    self.resync_flushes.remove(&tag);
                 }
                 ReplicaOpPurpose::UpdateBitmap => self.on_bitmap_stored(tag, Some(failure), fx),
                 ReplicaOpPurpose::RemoveBitmap => {
@@ -177,12 +177,12 @@ impl Mirror {
                     self.change_updates.remove(&tag);
                 }
                 ReplicaOpPurpose::Digest => self.finish_digest(replica, tag, None, fx),
-                // Nothing tracks these apart from `pending` and the replica's state.
+                // Nothing tracks these apart from `pending_ops` and the replica's state.
                 ReplicaOpPurpose::JoinFlush | ReplicaOpPurpose::Detached => {}
             }
         }
         // Guest requests may have waited for these operations, so the queue is examined again.
-        self.freed = true;
+        self.may_unblock_queue = true;
         self.end_copies(replica);
     }
 
@@ -197,7 +197,7 @@ impl Mirror {
     }
 
     /// Asks members again to track what a leaving replica misses, after they failed to store that. Called periodically.
-    pub(super) fn retry_records(&mut self, fx: &mut Vec<MirrorEffect>) {
+    pub(super) fn retry_leave_records(&mut self, fx: &mut Vec<MirrorEffect>) {
         for (recorder, leaving) in core::mem::take(&mut self.leave_record_retries) {
             // A member that has failed since is leaving too, so its record is no longer needed.
             if self.is_healthy(recorder) {
@@ -209,34 +209,34 @@ impl Mirror {
     /// A replica may have missed the message to clear the dirty marks of some extents (4 MiB regions). The mirror
     /// tracks them as marked again, so that a later flush repeats the message. A replica that has left the in-sync set
     /// needs no retry: its marks are reset when it rejoins.
-    pub(super) fn settling_failed(&mut self, replica: ReplicaId, tag: ReplicaOpTag) {
+    pub(super) fn on_settling_failed(&mut self, replica: ReplicaId, tag: ReplicaOpTag) {
         if let Some(extents) = self.settling.remove(&tag)
             && self.is_healthy(replica)
         {
-            self.hot_extents.inherit(&extents);
+            self.hot_extents.add_diverged(&extents);
             // Otherwise the flush that settles them again would count as redundant.
-            self.flush_covered = None;
+            self.last_flush_coverage = None;
         }
     }
 
     /// Adopts an in-sync set that the log has committed, and reconciles each replica's local state with it.
     pub(super) fn on_set_committed(&mut self, version: u64, members: BTreeSet<ReplicaId>, fx: &mut Vec<MirrorEffect>) {
         // Ignore a repeated or outdated notice. The log never commits an empty set.
-        if version <= self.version || members.is_empty() {
+        if version <= self.set_version || members.is_empty() {
             return;
         }
-        self.version = version;
+        self.set_version = version;
         self.members = members;
         // An open proposal compares the old version, so it has either won or can only be refused.
-        self.proposed = None;
+        self.proposed_replica = None;
         // A member that this mirror has never seen counts as lacking everything, so the loop below makes it leave.
         let unknown: Vec<ReplicaId> = self.members.iter().copied().filter(|id| !self.peers.contains_key(id)).collect();
         for member in unknown {
             self.add_replica(member);
         }
         // Requests may have waited only for a replica that has left.
-        self.review_all = true;
-        self.freed = true;
+        self.must_poll_all = true;
+        self.may_unblock_queue = true;
 
         // The regions with writes that may not be durable everywhere. A replica that leaves may lose those.
         let hot = self.hot_chunks();
@@ -250,27 +250,28 @@ impl Mirror {
                 (Joining(InSyncJoinStep::Proposed), true) => {
                     peer.state = Member;
                     self.send_join_notice(replica, fx);
-                    self.lacking_changes.insert(replica);
+                    self.members_lacking_changes.insert(replica);
                 }
                 // Its removal is committed, so writes no longer wait for it.
-                (Failing { .. }, false) => peer.state = Out,
+                (Failing { .. }, false) => peer.state = OutOfSync,
                 // Another node took it out of the set.
                 (Member, false) => {
                     evicted_elsewhere = true;
-                    peer.state = Out;
+                    peer.state = OutOfSync;
                     peer.missing.union(&hot);
                     fx.push(MirrorEffect::Disconnect { replica });
                     self.abort_ops(replica, &ReplicaOpError::Io("it was removed from the in-sync set".into()), fx);
                 }
                 // Another node took it into the set before it was complete.
-                (Out | Recording { .. } | Resyncing | Joining(_), true) => {
+                (OutOfSync | RecordingMissing { .. } | Resyncing | Joining(_), true) => {
                     let reason = "it joined the in-sync set before it had all data";
                     peer.state = Failing { reason: reason.into() };
                     fx.push(MirrorEffect::Disconnect { replica });
                     self.abort_ops(replica, &ReplicaOpError::Io(reason.into()), fx);
                 }
                 // The local state already agrees with the log, or its change is still to come.
-                (Member | Failing { .. }, true) | (Out | Recording { .. } | Resyncing | Joining(_), false) => {}
+                (Member | Failing { .. }, true)
+                | (OutOfSync | RecordingMissing { .. } | Resyncing | Joining(_), false) => {}
             }
         }
 
@@ -311,28 +312,28 @@ impl Mirror {
     }
 
     /// Starts to bring back a replica that is outside the in-sync set. `missing` has the regions that its own records
-    /// mark as dirty. Ignored if it is already catching up, is being removed (`released`), or the mirror is shutting
+    /// mark as dirty. Ignored if it is already catching up, is being removed (`retired`), or the mirror is shutting
     /// down.
     pub(super) fn start_resync(&mut self, replica: ReplicaId, missing: &VolumeChunkSet) {
         if let Some(peer) = self.peers.get_mut(&replica)
-            && peer.state == Out
-            && self.finishing.is_none()
-            && !self.released.contains(&replica)
+            && peer.state == OutOfSync
+            && self.finishing_since.is_none()
+            && !self.retired.contains(&replica)
         {
             // Writes since this mirror began, or since the replica left, are counted already.
             peer.missing.union(missing);
             peer.missing.clip(self.size);
             // Before copying starts, the members must record on disk what it lacks. `send_bitmaps` asks them to.
-            peer.state = Recording { sent: false };
+            peer.state = RecordingMissing { sent: false };
         }
     }
 
     /// From time to time, puts copied data on stable storage on replicas that are catching up, and records it as
     /// settled there. If the connection breaks after that, the data is not copied again. To settle is to clear the
-    /// replica's dirty marks; `on_checkpoint_done` does that after the flush.
-    pub(super) fn checkpoint(&mut self, fx: &mut Vec<MirrorEffect>) {
+    /// replica's dirty marks; `on_resync_flush_done` does that after the flush.
+    pub(super) fn flush_resyncing_replicas(&mut self, fx: &mut Vec<MirrorEffect>) {
         let has_checkpoint = |id: ReplicaId| {
-            self.pending.values().any(|op| op.replica == id && op.purpose == ReplicaOpPurpose::Checkpoint)
+            self.pending_ops.values().any(|op| op.replica == id && op.purpose == ReplicaOpPurpose::ResyncFlush)
         };
         let mut due = self.replicas_where(|peer| peer.state == Resyncing && !peer.copied.is_empty());
         // One flush at a time for each replica, since `unflushed` can only track the writes since one flush.
@@ -343,15 +344,15 @@ impl Mirror {
             // The flush covers what was copied so far. From here on, `unflushed` collects the regions that it may miss.
             let copied = core::mem::take(&mut peer.copied);
             peer.unflushed = ExtentSet::default();
-            let tag = self.submit(id, ReplicaOpPurpose::Checkpoint, ReplicaOp::Flush, 0..0, fx);
-            self.checkpoints.insert(tag, copied);
+            let tag = self.submit(id, ReplicaOpPurpose::ResyncFlush, ReplicaOp::Flush, 0..0, fx);
+            self.resync_flushes.insert(tag, copied);
         }
     }
 
     /// A resyncing replica has flushed the data copied to it. Tells it to clear the dirty marks of those extents (4 MiB
     /// regions), so that they are not copied again if the resync is interrupted.
-    pub(super) fn on_checkpoint_done(&mut self, id: ReplicaId, tag: ReplicaOpTag, fx: &mut Vec<MirrorEffect>) {
-        let Some(copied) = self.checkpoints.remove(&tag) else { return };
+    pub(super) fn on_resync_flush_done(&mut self, id: ReplicaId, tag: ReplicaOpTag, fx: &mut Vec<MirrorEffect>) {
+        let Some(copied) = self.resync_flushes.remove(&tag) else { return };
         // If it has failed since, its marks must stay. If it is joining, the join resets them anyway.
         let Some(peer) = self.peers.get(&id).filter(|peer| peer.state == Resyncing) else { return };
 
@@ -382,13 +383,13 @@ impl Mirror {
             let copying = self.copies.values().any(|copy| copy.to == replica);
             if peer.state == Resyncing && peer.missing.is_empty() && !copying {
                 // From here on its answers are required, so it misses no write that the guest sees succeed.
-                let earlier_ops = self.pending.iter().filter(|(_, op)| op.replica == replica).map(|(tag, _)| *tag);
+                let earlier_ops = self.pending_ops.iter().filter(|(_, op)| op.replica == replica).map(|(tag, _)| *tag);
                 peer.state = Joining(InSyncJoinStep::Draining(earlier_ops.collect()));
             }
 
             // The guest's earlier flushes did not reach it, so it needs one of its own before it counts.
             if let Joining(InSyncJoinStep::Draining(earlier_ops)) = &peer.state
-                && !earlier_ops.iter().any(|tag| self.pending.contains_key(tag))
+                && !earlier_ops.iter().any(|tag| self.pending_ops.contains_key(tag))
             {
                 let tag = self.submit(replica, ReplicaOpPurpose::JoinFlush, ReplicaOp::Flush, 0..0, fx);
                 if let Some(peer) = self.peers.get_mut(&replica) {
@@ -400,7 +401,7 @@ impl Mirror {
 
     /// A joining replica has all of its data on stable storage, so its join may be proposed to the log. The tag must
     /// match: a flush from an earlier attempt does not cover data that was copied since.
-    pub(super) fn join_flushed(&mut self, replica: ReplicaId, tag: ReplicaOpTag) {
+    pub(super) fn on_join_flushed(&mut self, replica: ReplicaId, tag: ReplicaOpTag) {
         if let Some(peer) = self.peers.get_mut(&replica)
             && peer.state == Joining(InSyncJoinStep::Flushing(tag))
         {
@@ -415,8 +416,8 @@ impl Mirror {
     }
 
     /// Proposes one change of the set at a time: each compares the version that the previous one made.
-    pub(super) fn propose(&mut self, fx: &mut Vec<MirrorEffect>) {
-        if self.proposed.is_some() {
+    pub(super) fn propose_set_change(&mut self, fx: &mut Vec<MirrorEffect>) {
+        if self.proposed_replica.is_some() {
             return;
         }
 
@@ -426,8 +427,8 @@ impl Mirror {
             if let Failing { reason } = &peer.state
                 && self.is_leave_recorded(replica)
             {
-                self.proposed = Some(replica);
-                fx.push(MirrorEffect::Leave { replica, version: self.version, reason: reason.clone() });
+                self.proposed_replica = Some(replica);
+                fx.push(MirrorEffect::ProposeLeave { replica, version: self.set_version, reason: reason.clone() });
                 return;
             }
         }
@@ -435,8 +436,8 @@ impl Mirror {
         // `Proposed` also covers a replica that is copied and flushed, and only waits for its turn here.
         let joining = self.peers.iter().find(|(_, peer)| peer.state == Joining(InSyncJoinStep::Proposed));
         if let Some((&replica, _)) = joining {
-            self.proposed = Some(replica);
-            fx.push(MirrorEffect::Join { replica, version: self.version });
+            self.proposed_replica = Some(replica);
+            fx.push(MirrorEffect::ProposeJoin { replica, version: self.set_version });
         }
     }
 }

@@ -51,7 +51,7 @@ impl Mirror {
             // Busy ranges are skipped. This runs after every event, so the search is bounded.
             for _ in 0..SCAN_RUNS_MAX {
                 // Credit is the byte budget for background work. Both limits are shared by all replicas.
-                if self.credit <= 0 || self.copies.len() >= self.pieces_max() {
+                if self.copy_credit <= 0 || self.copies.len() >= self.pieces_max() {
                     return;
                 }
                 let Some(run) = self.next_piece_to_copy(to, from) else { break };
@@ -60,8 +60,8 @@ impl Mirror {
                     break;
                 }
                 from = run.end;
-                if self.copy(to, &run, fx) {
-                    self.charge(run.end - run.start);
+                if self.start_copy(to, &run, fx) {
+                    self.charge_credit(run.end - run.start);
                 }
             }
         }
@@ -71,7 +71,7 @@ impl Mirror {
     fn next_piece_to_copy(&self, to: ReplicaId, from: u64) -> Option<Range<u64>> {
         match self.next_missing(to, from, self.copy_piece_bytes()) {
             // `false` asks as a reader: only a write in flight is a conflict.
-            Some(piece) if !self.ranges.conflicts(&piece, false) => Some(piece),
+            Some(piece) if !self.range_locks.conflicts(&piece, false) => Some(piece),
             // A large piece may never be free of writes, so try the usual size.
             Some(_) | None => self.next_missing(to, from, self.limits.copy_bytes),
         }
@@ -87,7 +87,7 @@ impl Mirror {
         {
             from = run.end;
             // A copy that cannot start yet is tried again later, since the range stays missing.
-            self.copy(to, &run, fx);
+            self.start_copy(to, &run, fx);
         }
     }
 
@@ -97,14 +97,14 @@ impl Mirror {
     }
 
     /// Begins to copy a range. Returns `false` if it is being copied or written, or nobody has it.
-    fn copy(&mut self, to: ReplicaId, range: &Range<u64>, fx: &mut Vec<MirrorEffect>) -> bool {
+    fn start_copy(&mut self, to: ReplicaId, range: &Range<u64>, fx: &mut Vec<MirrorEffect>) -> bool {
         // An abandoned write could land after the copy, and overwrite it with older data.
         let is_in_the_way = |(replica, written): &(ReplicaId, Range<u64>)| *replica == to && overlap(written, range);
-        if range.is_empty() || self.stragglers.values().any(is_in_the_way) {
+        if range.is_empty() || self.abandoned_writes.values().any(is_in_the_way) {
             return false;
         }
         // A copy locks as a reader (`false`): the guest may read the range meanwhile, but a write would make it stale.
-        if self.copies.values().any(|copy| copy.overlaps(to, range)) || self.ranges.conflicts(range, false) {
+        if self.copies.values().any(|copy| copy.overlaps(to, range)) || self.range_locks.conflicts(range, false) {
             return false;
         }
         // Even a member can lack a range, after a failed write or a mismatch found by a scrub.
@@ -116,7 +116,7 @@ impl Mirror {
         if self.is_healthy(to) {
             self.record_repair(range, fx);
         }
-        self.ranges.lock(range, false);
+        self.range_locks.lock(range, false);
         // This only starts the read. `advance_copy` finds the copy by its number and writes the data to `to`.
         self.last_copy += 1;
         let number = self.last_copy;
@@ -214,8 +214,8 @@ impl Mirror {
 
     fn end_copy(&mut self, number: u64) -> Option<ResyncCopy> {
         let copy = self.copies.remove(&number)?;
-        self.freed = true;
-        self.ranges.unlock(&copy.range, false);
+        self.may_unblock_queue = true;
+        self.range_locks.unlock(&copy.range, false);
         Some(copy)
     }
 

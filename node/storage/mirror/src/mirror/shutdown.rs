@@ -11,7 +11,7 @@ use super::{
     in_sync_set::{
         InSyncJoinStep::{Draining, Flushing, Proposed},
         MirrorPeer,
-        ReplicaSyncState::{self, Failing, Joining, Member, Out, Recording, Resyncing},
+        ReplicaSyncState::{self, Failing, Joining, Member, OutOfSync, RecordingMissing, Resyncing},
     },
 };
 use crate::{
@@ -45,12 +45,12 @@ impl Mirror {
         self.abort_all_ops(fx);
         // Acknowledged writes that waited only for a dropped replica end here.
         self.poll_requests(fx);
-        assert!(self.in_flight.is_empty() && self.pending.is_empty(), "sealed with requests in flight");
+        assert!(self.in_flight.is_empty() && self.pending_ops.is_empty(), "sealed with requests in flight");
 
         // The seal replaces a clean shutdown that may be in progress.
-        self.finishing = None;
+        self.finishing_since = None;
         self.sealed = true;
-        let version = self.version;
+        let version = self.set_version;
         let members = self.members.clone();
         // The members are equal, but these regions may be unflushed. A member whose host reboots can lose them.
         let active = self.hot_extents.extents();
@@ -62,7 +62,7 @@ impl Mirror {
     /// The reason why two members may differ, or come to differ. `None` means that all members of the in-sync set are
     /// equal, so another node can take over without a resync.
     fn seal_blocker(&self) -> Option<&'static str> {
-        if !self.waiting.is_empty() || self.in_flight.values().any(|io| io.result.is_none()) {
+        if !self.queued_requests.is_empty() || self.in_flight.values().any(|io| io.result.is_none()) {
             return Some("requests are outstanding");
         }
         // Until it has ended everywhere, it is unknown which replicas have it.
@@ -79,7 +79,7 @@ impl Mirror {
         // to members to track what a leaving replica misses.
         let in_transition = |state: &ReplicaSyncState| matches!(state, Failing { .. } | Joining(Proposed));
         let recording = !self.leave_records.is_empty() || !self.leave_record_retries.is_empty();
-        if self.proposed.is_some() || recording || self.peers.values().any(|peer| in_transition(&peer.state)) {
+        if self.proposed_replica.is_some() || recording || self.peers.values().any(|peer| in_transition(&peer.state)) {
             return Some("the in-sync set is changing");
         }
 
@@ -97,11 +97,12 @@ impl Mirror {
     fn drop_non_members(&mut self, fx: &mut Vec<MirrorEffect>) {
         // These states all precede the proposal to join. After it a replica may be a member, and only the log can
         // remove it.
-        let outside =
-            |peer: &MirrorPeer| matches!(peer.state, Recording { .. } | Resyncing | Joining(Draining(_) | Flushing(_)));
+        let outside = |peer: &MirrorPeer| {
+            matches!(peer.state, RecordingMissing { .. } | Resyncing | Joining(Draining(_) | Flushing(_)))
+        };
         for replica in self.replicas_where(outside) {
             if let Some(peer) = self.peers.get_mut(&replica) {
-                peer.state = Out;
+                peer.state = OutOfSync;
             }
             fx.push(MirrorEffect::Disconnect { replica });
             self.abort_ops(replica, &ReplicaOpError::Io("the guest is stopping on this node".to_string()), fx);
@@ -120,9 +121,9 @@ impl Mirror {
     /// they are proposed again, and the version shows whether they took effect. This runs when a handover is called off
     /// and the guest resumes on this node.
     pub(super) fn unseal(&mut self, fx: &mut Vec<MirrorEffect>) {
-        self.proposed = None;
+        self.proposed_replica = None;
         // The guest continues, so a clean shutdown is off. Comparisons and resyncs ended with the old sessions.
-        self.finishing = None;
+        self.finishing_since = None;
         self.stop_comparing();
         self.drop_non_members(fx);
         // Only replicas whose join was proposed are left. It may have been committed, so they leave through the log.
@@ -146,22 +147,25 @@ impl Mirror {
                 self.advance(fx);
             }
             // Only queued: it runs if the guest resumes here, and fails on `Finish`.
-            MirrorInput::Request(request) => self.request(request, fx),
+            MirrorInput::Request(request) => self.queue_request(request, fx),
             MirrorInput::SetCommitted { version, members } => self.on_set_committed(version, members, fx),
             // From sessions that have ended, or from another mirror.
-            MirrorInput::Done { .. }
+            MirrorInput::ReplicaOpDone { .. }
             | MirrorInput::Digest { .. }
             | MirrorInput::Disconnected { .. }
             | MirrorInput::Rebooted { .. }
-            | MirrorInput::Active(_)
+            | MirrorInput::ActiveExtents(_)
             | MirrorInput::StartResync { .. } => {}
             // `Fenced` is expected, since the handover changes the writer. The rest would lead to requests to replicas.
             MirrorInput::Compare { .. } | MirrorInput::CompareBehindCopy { .. } | MirrorInput::Fenced => {}
-            MirrorInput::Credit(_) | MirrorInput::Holes { .. } | MirrorInput::Tick | MirrorInput::Release { .. } => {}
+            MirrorInput::CopyCredit(_)
+            | MirrorInput::Holes { .. }
+            | MirrorInput::Tick
+            | MirrorInput::Release { .. } => {}
             MirrorInput::TrackChanges(_) | MirrorInput::RetainChanges(_) => {}
             // The guest will not return.
             MirrorInput::Finish => {
-                for (request, _) in self.waiting.drain(..) {
+                for (request, _) in self.queued_requests.drain(..) {
                     fx.push(MirrorEffect::Reply { request: request.id, result: Err(ReplicaOpError::Fenced) });
                 }
                 // It counts blocked requests in the queue, which is empty now.
@@ -169,7 +173,7 @@ impl Mirror {
             }
             MirrorInput::Added { replica } => self.add_replica(replica),
             MirrorInput::Removed { replica } => self.remove_replica(replica, fx),
-            MirrorInput::Prefer(prefer) => self.prefer = prefer,
+            MirrorInput::SetReadPreference(prefer) => self.read_preference = prefer,
             MirrorInput::Grown(size) => self.size = self.size.max(size),
         }
     }
@@ -178,14 +182,14 @@ impl Mirror {
     pub(super) fn finish(&mut self, fx: &mut Vec<MirrorEffect>) {
         self.stop_comparing();
         self.drop_non_members(fx);
-        self.finishing = Some(self.now);
+        self.finishing_since = Some(self.now);
     }
 
     /// Flushes until every extent has settled, or the time is up. This is the clean shutdown after the guest has
     /// stopped. An extent (a 4 MiB region) settles when its dirty mark is cleared; the next start has to copy those
     /// that are still marked.
     pub(super) fn advance_finish(&mut self, fx: &mut Vec<MirrorEffect>) {
-        let Some(since) = self.finishing else { return };
+        let Some(since) = self.finishing_since else { return };
         // Until the replicas have answered these messages, they may still have marks that the mirror has dropped.
         let notifying =
             !self.settling.is_empty() || !self.join_notices.is_empty() || !self.join_notice_retries.is_empty();
@@ -195,7 +199,7 @@ impl Mirror {
 
         // Giving up is safe: the remaining marks only cost a resync.
         if settled || self.now.saturating_sub(since) >= self.limits.io_timeout_ms {
-            self.finishing = None;
+            self.finishing_since = None;
             fx.push(MirrorEffect::Finished { settled });
             return;
         }

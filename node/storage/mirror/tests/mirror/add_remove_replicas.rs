@@ -19,17 +19,17 @@ fn added_replica_is_recorded_as_empty_before_resync() {
     harness.send(MirrorInput::Added { replica: R3 });
     assert!(harness.mirror.can_resync(R3));
     harness.start_resync(R3, 0..0);
-    harness.send(MirrorInput::Credit(u64::MAX));
+    harness.send(MirrorInput::CopyCredit(u64::MAX));
     assert!(harness.has_bitmap_update(R1, R3, 0..SIZE) && harness.has_bitmap_update(R2, R3, 0..SIZE));
     harness.succeed(&[R1]);
     assert!(!harness.has_pending(R1, |op| *op == ReplicaOp::Read), "the other member has not recorded it");
     harness.succeed(&[R2]);
-    harness.send(MirrorInput::Credit(u64::MAX));
+    harness.send(MirrorInput::CopyCredit(u64::MAX));
     for _ in 0..200 {
         harness.succeed(&[R1, R2, R3]);
-        harness.send(MirrorInput::Credit(u64::MAX));
+        harness.send(MirrorInput::CopyCredit(u64::MAX));
     }
-    assert_eq!(harness.effects, [MirrorEffect::Join { replica: R3, version: 1 }]);
+    assert_eq!(harness.effects, [MirrorEffect::ProposeJoin { replica: R3, version: 1 }]);
 }
 
 #[test]
@@ -40,7 +40,7 @@ fn a_large_piece_in_which_a_guest_writes_is_copied_in_small_ones() {
     (0..8).for_each(|_| harness.send(MirrorInput::Holes { total_bytes: 1, bytes: 1 }));
     harness.write(EXTENT_BYTES - 512..EXTENT_BYTES);
 
-    harness.send(MirrorInput::Credit(u64::MAX));
+    harness.send(MirrorInput::CopyCredit(u64::MAX));
 
     assert!(harness.has_pending(R1, |op| *op == ReplicaOp::Read), "{:?}", harness.pending);
 }
@@ -51,10 +51,11 @@ fn resync_is_rate_limited_even_with_little_credit() {
     let mut harness = MirrorHarness::new(&[R1], &[(R2, VolumeChunkSet::default())]);
     harness.start_resync(R2, 0..SIZE);
     harness.succeed(&[R1]);
-    let lacked = |harness: &MirrorHarness| harness.mirror.status().replicas.iter().map(|it| it.missing).sum::<u64>();
+    let lacked =
+        |harness: &MirrorHarness| harness.mirror.status().replicas.iter().map(|it| it.missing_bytes).sum::<u64>();
     let piece = MirrorLimits::default().copy_bytes;
     for ticks in 1..=200 {
-        harness.send(MirrorInput::Credit(TICK_BYTES));
+        harness.send(MirrorInput::CopyCredit(TICK_BYTES));
         for _ in 0..3 {
             harness.complete(R1, |op| !matches!(op, ReplicaOp::Flush));
             harness.complete(R2, |op| !matches!(op, ReplicaOp::Flush));
@@ -82,7 +83,7 @@ fn nothing_settles_during_a_bitmap_update() {
         harness.has_pending(R1, |op| *op == ReplicaOp::Settled(ExtentSet::covering(&(0..1))))
     };
     assert!(!settle(&mut harness), "writes before the update are covered only by active extents");
-    harness.send(MirrorInput::Done { tag: update.1, outcome: Ok(()) });
+    harness.send(MirrorInput::ReplicaOpDone { tag: update.1, outcome: Ok(()) });
     assert!(settle(&mut harness));
 }
 
@@ -167,7 +168,7 @@ fn proposal_for_removed_replica_is_abandoned() {
     for _ in 0..4 {
         harness.succeed(&[R1, R2, R3]);
     }
-    assert_eq!(harness.effects, [MirrorEffect::Join { replica: R3, version: 1 }]);
+    assert_eq!(harness.effects, [MirrorEffect::ProposeJoin { replica: R3, version: 1 }]);
     harness.send(MirrorInput::Removed { replica: R3 });
     harness.send(MirrorInput::Disconnected { replica: R2, reason: "gone".into() });
     harness.succeed(&[R1]);
@@ -192,7 +193,7 @@ fn reads_are_cut_over() {
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
     harness.request(MirrorGuestIoKind::Read, 0..4_096);
     assert!(harness.has_pending(R1, |op| *op == ReplicaOp::Read));
-    harness.send(MirrorInput::Prefer(vec![R2]));
+    harness.send(MirrorInput::SetReadPreference(vec![R2]));
     harness.request(MirrorGuestIoKind::Read, 4_096..8_192);
     assert!(harness.has_pending(R2, |op| *op == ReplicaOp::Read));
 }

@@ -4,7 +4,7 @@ use pollux_mirror::{ChangeId, EXTENT_BYTES, MirrorInput, ReplicaOp, VolumeChunkS
 
 use crate::harness::*;
 
-const BACKUP: ChangeId = ChangeId { target: 1, point: 1 };
+const BACKUP: ChangeId = ChangeId { target: 1, nonce: 1 };
 
 fn is_tracking(op: &ReplicaOp) -> bool {
     matches!(op, ReplicaOp::TrackChanges(_))

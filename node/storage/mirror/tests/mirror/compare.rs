@@ -21,7 +21,7 @@ type CompareResult = Result<BTreeSet<ReplicaId>, ReplicaCompareError>;
 impl MirrorHarness {
     fn compare(&mut self, range: Range<u64>, authority: ReplicaId, repair: bool) {
         self.send(MirrorInput::Compare { range, authority, repair });
-        self.send(MirrorInput::Credit(u64::MAX));
+        self.send(MirrorInput::CopyCredit(u64::MAX));
     }
 
     /// Replies to a replica's pending digest request, and returns its range.
@@ -54,7 +54,7 @@ fn all_members_are_compared_piece_by_piece() {
         harness.send_digest(id, what);
     }
     assert_eq!(harness.take_results(), [(COPY..COPY + DIRTY_CHUNK_BYTES, Ok([R2].into()))]);
-    harness.send(MirrorInput::Credit(u64::MAX));
+    harness.send(MirrorInput::CopyCredit(u64::MAX));
     assert!(harness.pending.is_empty(), "finished without repair: {:?}", harness.pending);
 }
 
@@ -67,7 +67,7 @@ fn filling_with_credit(bytes: u64) -> MirrorHarness {
     let mut harness = MirrorHarness::new(&[R1], &[]);
     harness.send(MirrorInput::CompareBehindCopy { authority: R1, new: R2 });
     harness.send(MirrorInput::Added { replica: R2 });
-    harness.send(MirrorInput::Credit(bytes));
+    harness.send(MirrorInput::CopyCredit(bytes));
     harness.start_resync(R2, 0..0);
     harness.complete_first(|op| matches!(op, ReplicaOp::RecordMissing(..)));
     assert!(pieces(&harness).is_empty(), "nothing is copied yet");
@@ -98,7 +98,7 @@ fn comparison_follows_the_copy_and_ends_after_the_join() {
     assert_eq!(results.last().map(|(range, _)| range.end), Some(SIZE - COPY));
     let differing: Vec<_> = results.into_iter().filter(|(_, outcome)| *outcome != Ok(BTreeSet::new())).collect();
     assert_eq!(differing, [(COPY..2 * COPY, Ok([R2].into()))]);
-    assert_eq!(harness.effects, [MirrorEffect::Join { replica: R2, version: 1 }]);
+    assert_eq!(harness.effects, [MirrorEffect::ProposeJoin { replica: R2, version: 1 }]);
 
     harness.commit_set(2, &[R1, R2]);
     run_until_idle(&mut harness, COPY);
@@ -113,7 +113,7 @@ fn range_that_is_copied_again_no_longer_counts_as_compared() {
 
     // R2 does not get a write that reaches into what it lacks.
     harness.write(0..SIZE);
-    harness.send(MirrorInput::Credit(u64::MAX));
+    harness.send(MirrorInput::CopyCredit(u64::MAX));
     run_until_idle(&mut harness, SIZE);
 
     let results = harness.take_results();
@@ -186,7 +186,7 @@ fn later_piece_yields_to_guest_and_earlier_ones_complete() {
 fn pieces_grow_in_a_hole_and_cost_little_there() {
     let mut harness = MirrorHarness::with_hot_max(&[R1], 8);
     harness.send(MirrorInput::Compare { range: 0..64 * EXTENT_BYTES, authority: R1, repair: false });
-    harness.send(MirrorInput::Credit(4 * COPY));
+    harness.send(MirrorInput::CopyCredit(4 * COPY));
     let mut next = |is_hole| {
         let piece = harness.send_digest(R1, 0);
         let total_bytes = piece.end - piece.start;
@@ -198,7 +198,7 @@ fn pieces_grow_in_a_hole_and_cost_little_there() {
     assert!(lengths.iter().sum::<u64>() > 8 * 4, "on credit for four: {lengths:?}");
 
     next(false);
-    harness.send(MirrorInput::Credit(u64::MAX));
+    harness.send(MirrorInput::CopyCredit(u64::MAX));
     let last = harness.pending.last().map(|asked| asked.3.end - asked.3.start);
     assert_eq!(last, Some(COPY), "data comes in small pieces again");
 }
@@ -208,11 +208,11 @@ fn comparison_is_rate_limited_by_credit() {
     let mut harness = MirrorHarness::new(&[R1], &[]);
     harness.send(MirrorInput::Compare { range: 0..SIZE, authority: R1, repair: false });
     assert!(harness.pending.is_empty());
-    harness.send(MirrorInput::Credit(1));
+    harness.send(MirrorInput::CopyCredit(1));
     assert_eq!(harness.send_digest(R1, 7), 0..COPY);
     // A tick of 20 ms at 1 MB/s, again and again.
     for ticks in 1..=60 {
-        harness.send(MirrorInput::Credit(20_000));
+        harness.send(MirrorInput::CopyCredit(20_000));
         let paid_for = 1 + ticks * 20_000;
         if harness.has_pending(R1, |op| *op == DIGEST) {
             let compared = harness.send_digest(R1, 7).start;
@@ -281,13 +281,13 @@ impl AlwaysWritingGuest {
             self.outstanding.push(id);
         }
         self.harness.tick(10);
-        self.harness.send(MirrorInput::Credit(u64::MAX));
+        self.harness.send(MirrorInput::CopyCredit(u64::MAX));
         let changes = |op: &ReplicaOp| is_write(op) || matches!(op, ReplicaOp::Flush | ReplicaOp::Settled(_));
         let now = self.harness.now;
         let mut is_due = |tag| now - *self.parts.entry(tag).or_insert(now) >= self.write_ms;
         while let Some(at) = self.harness.pending.iter().position(|(_, tag, op, _)| changes(op) && is_due(*tag)) {
             let (_, tag, ..) = self.harness.pending.remove(at);
-            self.harness.send(MirrorInput::Done { tag, outcome: Ok(()) });
+            self.harness.send(MirrorInput::ReplicaOpDone { tag, outcome: Ok(()) });
         }
         let tags: Vec<ReplicaOpTag> =
             self.harness.pending.iter().filter(|asked| asked.2 == DIGEST).map(|it| it.1).collect();
@@ -433,14 +433,14 @@ fn mismatch_is_repaired_from_the_authority() {
     harness.send_digest(R1, 1);
     harness.send_digest(R2, 2);
     assert_eq!(harness.take_results(), [(0..COPY, Ok([R1].into()))]);
-    assert_eq!(harness.mirror.status().hot, 1, "it differs on stable storage until it was flushed");
+    assert_eq!(harness.mirror.status().hot_extents, 1, "it differs on stable storage until it was flushed");
     let read = harness.request(MirrorGuestIoKind::Read, 0..4_096);
     assert!(!harness.has_pending(R1, |op| *op == ReplicaOp::Read), "it is not read before the repair");
     harness.succeed(&[R2]);
     assert!(harness.has_pending(R1, |op| matches!(op, ReplicaOp::Copy { .. })));
     harness.succeed(&[R1, R2]);
     assert_eq!(harness.replies[&read], Ok(()));
-    assert!(harness.mirror.is_healthy(R1) && harness.mirror.status().replicas.iter().all(|it| it.missing == 0));
+    assert!(harness.mirror.is_healthy(R1) && harness.mirror.status().replicas.iter().all(|it| it.missing_bytes == 0));
 }
 
 #[test]
@@ -513,6 +513,6 @@ fn comparison_does_not_delay_a_seal() {
     assert!(harness.effects.iter().any(|effect| matches!(effect, MirrorEffect::Sealed(_))), "{:?}", harness.effects);
     harness.send(MirrorInput::Unseal);
     harness.pending.clear();
-    harness.send(MirrorInput::Credit(u64::MAX));
+    harness.send(MirrorInput::CopyCredit(u64::MAX));
     assert!(harness.pending.is_empty());
 }

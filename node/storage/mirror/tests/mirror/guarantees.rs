@@ -25,7 +25,7 @@ fn write_is_acknowledged_only_after_failed_replica_is_evicted() {
     assert!(harness.effects.contains(&MirrorEffect::Disconnect { replica: R2 }));
     assert!([R1, R2, R3].iter().all(|id| !harness.proposed_leave(*id)), "no member has recorded it yet");
     harness.succeed(&[R1, R3]);
-    let leave = |effect: &MirrorEffect| matches!(effect, MirrorEffect::Leave { replica: R2, version: 1, .. });
+    let leave = |effect: &MirrorEffect| matches!(effect, MirrorEffect::ProposeLeave { replica: R2, version: 1, .. });
     assert!(harness.effects.iter().any(leave), "{:?}", harness.effects);
     assert!(harness.replies.is_empty(), "the removal is not committed");
 
@@ -72,14 +72,14 @@ fn returning_replica_resyncs_then_joins() {
     harness.start_resync(R2, 0..3 * DIRTY_CHUNK_BYTES);
     assert!(harness.has_pending(R1, |op| matches!(op, ReplicaOp::RecordMissing(R2, _))), "{:?}", harness.pending);
     harness.succeed(&[R1]);
-    harness.send(MirrorInput::Credit(u64::MAX));
+    harness.send(MirrorInput::CopyCredit(u64::MAX));
     let meanwhile = harness.write(EXTENT_BYTES..EXTENT_BYTES + 4_096);
     assert!(harness.has_pending(R2, is_write), "it receives writes to synced ranges");
     for _ in 0..8 {
         harness.succeed(&[R1, R2]);
     }
     assert_eq!(harness.replies[&meanwhile], Ok(()));
-    assert_eq!(harness.effects, [MirrorEffect::Join { replica: R2, version: 1 }]);
+    assert_eq!(harness.effects, [MirrorEffect::ProposeJoin { replica: R2, version: 1 }]);
     let write = harness.write(0..4_096);
     harness.succeed(&[R1]);
     assert!(!harness.replies.contains_key(&write), "it may be in the set by now");
@@ -102,7 +102,7 @@ fn resyncing_replica_settles_only_flushed_extents() {
     harness.send(MirrorInput::StartResync { replica: R2, missing });
     harness.succeed(&[R1]);
     let copies_one = |harness: &mut MirrorHarness| {
-        harness.send(MirrorInput::Credit(DIRTY_CHUNK_BYTES));
+        harness.send(MirrorInput::CopyCredit(DIRTY_CHUNK_BYTES));
         harness.succeed(&[R1]);
         harness.complete_first(|op| matches!(op, ReplicaOp::Copy { .. }));
         harness.succeed(&[R1]);
@@ -113,7 +113,7 @@ fn resyncing_replica_settles_only_flushed_extents() {
     let flush = harness.pending.pop().expect("the flush alone");
     copies_one(&mut harness);
     harness.pending.retain(|(_, _, op, _)| *op != ReplicaOp::Flush);
-    harness.send(MirrorInput::Done { tag: flush.1, outcome: Ok(()) });
+    harness.send(MirrorInput::ReplicaOpDone { tag: flush.1, outcome: Ok(()) });
     assert!(!harness.has_pending(R2, |op| matches!(op, ReplicaOp::Settled(_))), "{:?}", harness.pending);
 }
 

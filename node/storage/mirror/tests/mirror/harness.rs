@@ -34,8 +34,8 @@ impl MirrorHarness {
     }
 
     /// A large volume with a low limit on hot extents.
-    pub(crate) fn with_hot_max(members: &[ReplicaId], hot_max: usize) -> Self {
-        let limits = MirrorLimits { hot_max, ..MirrorLimits::default() };
+    pub(crate) fn with_hot_max(members: &[ReplicaId], hot_extents_max: usize) -> Self {
+        let limits = MirrorLimits { hot_extents_max, ..MirrorLimits::default() };
         Self::build(64 * EXTENT_BYTES, limits, members, &[], &ExtentSet::default())
     }
 
@@ -84,7 +84,7 @@ impl MirrorHarness {
     pub(crate) fn complete_all(&mut self, replica: ReplicaId, outcome: &Result<(), ReplicaOpError>) {
         while let Some(at) = self.pending.iter().position(|(target, ..)| *target == replica) {
             let (_, tag, ..) = self.pending.remove(at);
-            self.send(MirrorInput::Done { tag, outcome: outcome.clone() });
+            self.send(MirrorInput::ReplicaOpDone { tag, outcome: outcome.clone() });
         }
     }
 
@@ -92,7 +92,7 @@ impl MirrorHarness {
     pub(crate) fn complete(&mut self, replica: ReplicaId, filter: impl Fn(&ReplicaOp) -> bool) {
         while let Some(at) = self.pending.iter().position(|(target, _, op, _)| *target == replica && filter(op)) {
             let (_, tag, ..) = self.pending.remove(at);
-            self.send(MirrorInput::Done { tag, outcome: Ok(()) });
+            self.send(MirrorInput::ReplicaOpDone { tag, outcome: Ok(()) });
         }
     }
 
@@ -104,7 +104,7 @@ impl MirrorHarness {
     pub(crate) fn complete_first(&mut self, filter: impl Fn(&ReplicaOp) -> bool) {
         let at = self.pending.iter().position(|(_, _, op, _)| filter(op)).expect("such a request is pending");
         let (_, tag, ..) = self.pending.remove(at);
-        self.send(MirrorInput::Done { tag, outcome: Ok(()) });
+        self.send(MirrorInput::ReplicaOpDone { tag, outcome: Ok(()) });
     }
 
     pub(crate) fn tick(&mut self, after_ms: u64) {
@@ -122,7 +122,7 @@ impl MirrorHarness {
     }
 
     pub(crate) fn proposed_leave(&self, id: ReplicaId) -> bool {
-        self.effects.iter().any(|effect| matches!(effect, MirrorEffect::Leave { replica, .. } if *replica == id))
+        self.effects.iter().any(|effect| matches!(effect, MirrorEffect::ProposeLeave { replica, .. } if *replica == id))
     }
 
     pub(crate) fn has_stopped(&self) -> bool {

@@ -41,11 +41,11 @@ fn scattered_writes_do_not_wait_and_recent_extents_stay_hot() {
     assert!(harness.has_pending(R1, |op| *op == ReplicaOp::Flush));
     // The guest continues while the disks flush.
     harness.write_extents([9, 10]);
-    assert_eq!(harness.mirror.status().hot, 11);
+    assert_eq!(harness.mirror.status().hot_extents, 11);
     harness.complete(R1, |op| *op == ReplicaOp::Flush);
     harness.complete(R2, |op| *op == ReplicaOp::Flush);
     assert_eq!(harness.settled(), [0, 1, 2, 4, 5], "a quarter more than necessary, oldest first");
-    assert_eq!(harness.mirror.status().hot, HOT_MAX - HOT_MAX / 4);
+    assert_eq!(harness.mirror.status().hot_extents, HOT_MAX - HOT_MAX / 4);
     harness.write_extents([3, 10]);
     assert!(!harness.has_pending(R1, |op| *op == ReplicaOp::Flush));
 }
@@ -85,5 +85,5 @@ fn an_idle_guest_has_nothing_active() {
         harness.tick(1_000);
         harness.succeed(&[R1, R2]);
     }
-    assert_eq!(harness.mirror.status().hot, 0);
+    assert_eq!(harness.mirror.status().hot_extents, 0);
 }

@@ -75,7 +75,7 @@ fn seal_drops_non_members_without_waiting() {
     let mut harness = MirrorHarness::new(&[R1], &[(R2, VolumeChunkSet::default())]);
     harness.start_resync(R2, 0..EXTENT_BYTES);
     harness.succeed(&[R1]);
-    harness.send(MirrorInput::Credit(u64::MAX));
+    harness.send(MirrorInput::CopyCredit(u64::MAX));
     let write = harness.write(EXTENT_BYTES..EXTENT_BYTES + 4_096);
     harness.succeed(&[R1]);
     assert_eq!(harness.replies[&write], Ok(()));
@@ -92,7 +92,7 @@ fn sealed_mirror_is_idle_until_unsealed() {
     harness.now += 60_000;
     let lost = |replica| MirrorInput::Disconnected { replica, reason: "the other mirror has its session".into() };
     let rebooted = MirrorInput::Rebooted { replica: R1 };
-    for event in [MirrorInput::Tick, lost(R1), rebooted, MirrorInput::Credit(1), MirrorInput::Finish] {
+    for event in [MirrorInput::Tick, lost(R1), rebooted, MirrorInput::CopyCredit(1), MirrorInput::Finish] {
         harness.send(event);
     }
     harness.commit_set(2, &[R1, R2]);
@@ -114,14 +114,17 @@ fn unseal_without_seal_proposes_again() {
     for _ in 0..4 {
         harness.succeed(&[R1, R2]);
     }
-    assert_eq!(harness.effects, [MirrorEffect::Join { replica: R2, version: 1 }]);
+    assert_eq!(harness.effects, [MirrorEffect::ProposeJoin { replica: R2, version: 1 }]);
     let write = harness.write(0..4_096);
     assert_eq!(harness.seal(), Err("requests are outstanding"));
     harness.send(MirrorInput::Unseal);
     assert!(harness.replies[&write].is_err(), "nobody knows whether it arrived");
     harness.pending.clear();
     let later = &harness.effects[1..];
-    assert!(matches!(later, [MirrorEffect::Disconnect { .. }, MirrorEffect::Leave { replica: R2, version: 1, .. }]));
+    assert!(matches!(
+        later,
+        [MirrorEffect::Disconnect { .. }, MirrorEffect::ProposeLeave { replica: R2, version: 1, .. }]
+    ));
     harness.commit_set(2, &[R1]);
     let next = harness.write(0..4_096);
     harness.succeed(&[R1]);
@@ -176,7 +179,7 @@ fn clean_shutdown_leaves_nothing_to_resync() {
     harness.succeed(&[R2, R1]);
     assert_eq!(harness.is_finished(), None, "the other replica has not settled yet");
     harness.succeed(&[R2]);
-    assert_eq!((harness.is_finished(), harness.mirror.status().hot), (Some(true), 0));
+    assert_eq!((harness.is_finished(), harness.mirror.status().hot_extents), (Some(true), 0));
 }
 
 #[test]

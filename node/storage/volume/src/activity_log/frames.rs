@@ -227,7 +227,7 @@ pub(crate) fn replay(file: &[u8]) -> Result<ReplayedActivityLog, ActivityLogCorr
     }
 
     // Every file begins with a fence and the full dirty map.
-    if !matches!(changes.first(), Some(DirtyMapRecord::Whole(_))) || records < 2 {
+    if !matches!(changes.first(), Some(DirtyMapRecord::Snapshot(_))) || records < 2 {
         return Err(ActivityLogCorruption::BadSnapshot);
     }
     let torn = check_tail(file, at, records)?;

@@ -9,10 +9,10 @@ fn bodies() -> Vec<ActivityLogRecordBody> {
         ActivityLogRecordBody::Marks(DirtyMapRecord::Active(ExtentSet::from_iter([1]))),
         ActivityLogRecordBody::Marks(DirtyMapRecord::Missing(ReplicaId(2), lacks.clone())),
         ActivityLogRecordBody::Fence(Generation(9)),
-        ActivityLogRecordBody::Marks(DirtyMapRecord::Regained(ReplicaId(2), 0..65_536)),
+        ActivityLogRecordBody::Marks(DirtyMapRecord::Resynced(ReplicaId(2), 0..65_536)),
         ActivityLogRecordBody::Marks(DirtyMapRecord::Settled(ExtentSet::from_iter([1]), vec![(ReplicaId(2), lacks)])),
-        ActivityLogRecordBody::Marks(DirtyMapRecord::Returned(ReplicaId(2))),
-        ActivityLogRecordBody::Marks(DirtyMapRecord::Welcome(ExtentSet::from_iter([3]))),
+        ActivityLogRecordBody::Marks(DirtyMapRecord::BitmapRemoved(ReplicaId(2))),
+        ActivityLogRecordBody::Marks(DirtyMapRecord::Joined(ExtentSet::from_iter([3]))),
     ]
 }
 
@@ -37,7 +37,7 @@ fn log(bodies: &[ActivityLogRecordBody], stable: usize) -> (Vec<u8>, Vec<usize>)
 /// The state after these records.
 fn expected(bodies: &[ActivityLogRecordBody]) -> (Generation, ReplicaDirtyBitmaps) {
     let mut fence = Generation(4);
-    let mut changes = vec![DirtyMapRecord::Whole(ReplicaDirtyBitmaps::default())];
+    let mut changes = vec![DirtyMapRecord::Snapshot(ReplicaDirtyBitmaps::default())];
     for body in bodies {
         match body {
             ActivityLogRecordBody::Fence(generation) => fence = *generation,

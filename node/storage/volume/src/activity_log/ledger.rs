@@ -235,7 +235,7 @@ impl ActivityLog {
                 self.durable_extents.remove(extents);
                 self.update_batches(|active| active.subtract(extents));
             }
-            DirtyMapRecord::Whole(_) | DirtyMapRecord::Welcome(_) => {
+            DirtyMapRecord::Snapshot(_) | DirtyMapRecord::Joined(_) => {
                 let gone = self.durable_extents.without(self.dirty_map.active());
                 self.durable_extents.remove(&gone);
                 let active = self.dirty_map.active().clone();
@@ -243,8 +243,8 @@ impl ActivityLog {
             }
             DirtyMapRecord::Active(_)
             | DirtyMapRecord::Missing(..)
-            | DirtyMapRecord::Regained(..)
-            | DirtyMapRecord::Returned(_) => {}
+            | DirtyMapRecord::Resynced(..)
+            | DirtyMapRecord::BitmapRemoved(_) => {}
             // Nobody waits for it, but an idle volume should keep it through a power cut.
             DirtyMapRecord::Changes(_) => self.next.sync = true,
         }

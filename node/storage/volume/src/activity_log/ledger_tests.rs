@@ -100,7 +100,7 @@ impl ActivityLogHarness {
                 let range = chunk_range(*chunk);
                 // As the mirror does: never during a write to that range.
                 if self.is_quiet(&ExtentSet::covering(&range)) && self.is_recorded(*replica) {
-                    assert!(self.log.append_lazy(DirtyMapRecord::Regained(ReplicaId(*replica), range.clone()), waiter));
+                    assert!(self.log.append_lazy(DirtyMapRecord::Resynced(ReplicaId(*replica), range.clone()), waiter));
                     if let Some(lacks) = self.missing.get_mut(&ReplicaId(*replica)) {
                         lacks.remove(&range);
                     }
@@ -109,7 +109,7 @@ impl ActivityLogHarness {
             // As the mirror does: not while the record that it is missing is pending.
             ActivityLogTestAction::Return(replica) if !self.is_recorded(*replica) => {}
             ActivityLogTestAction::Return(replica) => {
-                assert!(self.log.append_lazy(DirtyMapRecord::Returned(ReplicaId(*replica)), waiter));
+                assert!(self.log.append_lazy(DirtyMapRecord::BitmapRemoved(ReplicaId(*replica)), waiter));
                 self.missing.remove(&ReplicaId(*replica));
             }
             ActivityLogTestAction::Settle { extent } => {
@@ -123,14 +123,14 @@ impl ActivityLogHarness {
             ActivityLogTestAction::Join { extent } => {
                 let hot = ExtentSet::covering(&(extent * EXTENT_BYTES..extent * EXTENT_BYTES + 1));
                 if self.waiting.is_empty() {
-                    assert!(self.log.append_lazy(DirtyMapRecord::Welcome(hot.clone()), waiter));
+                    assert!(self.log.append_lazy(DirtyMapRecord::Joined(hot.clone()), waiter));
                     let gone = self.written.without(&hot);
                     self.written.subtract(&gone);
                     self.missing.clear();
                 }
             }
             ActivityLogTestAction::Track => {
-                let id = ChangeId { target: 1, point: waiter as u64 };
+                let id = ChangeId { target: 1, nonce: waiter as u64 };
                 assert!(self.log.append_lazy(track(id, VolumeChunkSet::default()), waiter));
                 self.changed.insert(id, VolumeChunkSet::default());
             }
@@ -328,14 +328,14 @@ fn concurrent_waiters_share_a_sync() {
 #[test]
 fn lazy_records_are_written_without_waiting() {
     let mut log = ActivityLogHarness::new(None).log;
-    assert!(log.append_lazy(DirtyMapRecord::Returned(ReplicaId(2)), 1));
+    assert!(log.append_lazy(DirtyMapRecord::BitmapRemoved(ReplicaId(2)), 1));
     assert!(matches!(log.next_job(), Ok(Some(ActivityLogJob::Append { sync: false, .. }))));
     assert_eq!(log.finish_job(ActivityLogJobStatus::Done), [0; 0]);
     assert_eq!(log.next_job(), Ok(None));
     for _ in 1..LAZY_RECORDS_MAX {
-        assert!(log.append_lazy(DirtyMapRecord::Returned(ReplicaId(2)), 1));
+        assert!(log.append_lazy(DirtyMapRecord::BitmapRemoved(ReplicaId(2)), 1));
     }
-    assert!(!log.append_lazy(DirtyMapRecord::Returned(ReplicaId(2)), 2), "an unwritten log applies backpressure");
+    assert!(!log.append_lazy(DirtyMapRecord::BitmapRemoved(ReplicaId(2)), 2), "an unwritten log applies backpressure");
     assert!(matches!(log.next_job(), Ok(Some(ActivityLogJob::Append { sync: true, .. }))));
     assert_eq!(log.finish_job(ActivityLogJobStatus::Done), [2]);
 }
@@ -389,7 +389,7 @@ fn large_dirty_map_is_coarsened() {
         lacks.insert(&(extent * EXTENT_BYTES..extent * EXTENT_BYTES + 1));
     }
     let replica = ReplicaId(2);
-    let id = ChangeId { target: 1, point: 1 };
+    let id = ChangeId { target: 1, nonce: 1 };
     log.append_sync(DirtyMapRecord::Missing(replica, lacks.clone()), 1);
     assert!(log.append_lazy(track(id, lacks), 2));
     let Ok(Some(ActivityLogJob::Rewrite { bytes })) = log.next_job() else { panic!("it does not fit a record") };

@@ -185,9 +185,9 @@ impl LocalReplicaIoHandler {
             }
             ReplicaOp::Resynced(replica) => {
                 self.check_range(&request.range)?;
-                self.append_lazy(DirtyMapRecord::Regained(*replica, request.range), tag, done);
+                self.append_lazy(DirtyMapRecord::Resynced(*replica, request.range), tag, done);
             }
-            ReplicaOp::RemoveBitmap(replica) => self.append_lazy(DirtyMapRecord::Returned(*replica), tag, done),
+            ReplicaOp::RemoveBitmap(replica) => self.append_lazy(DirtyMapRecord::BitmapRemoved(*replica), tag, done),
             ReplicaOp::TrackChanges(update) => self.append_lazy(DirtyMapRecord::Changes(update.clone()), tag, done),
             ReplicaOp::Joined(hot) => {
                 let record = self.activity.on_join(hot.clone());

@@ -30,12 +30,17 @@ fn any_op() -> impl Strategy<Value = ReplicaOp> {
         any::<u64>().prop_map(|id| ReplicaOp::RemoveBitmap(ReplicaId(id))),
         extents.clone().prop_map(ReplicaOp::Joined),
         extents.prop_map(ReplicaOp::Settled),
-        (any::<(u64, u64)>(), chunks.clone()).prop_map(|((target, point), chunks)| {
-            ReplicaOp::TrackChanges(ChangedBlocksUpdate::Set(ChangeId { target, point }, chunks))
+        (any::<(u64, u64)>(), chunks.clone()).prop_map(|((target, nonce), chunks)| {
+            ReplicaOp::TrackChanges(ChangedBlocksUpdate::Set(ChangeId { target, nonce }, chunks))
         }),
         (any::<u64>(), chunks).prop_map(|(id, chunks)| ReplicaOp::RecordMissing(ReplicaId(id), chunks)),
-        prop::option::of(any::<(u64, u64, u64)>())
-            .prop_map(|epoch| ReplicaOp::Epoch(epoch.map(|(pair, ended, safe)| EpochBoundary { pair, ended, safe }))),
+        prop::option::of(any::<(u64, u64, u64)>()).prop_map(|epoch| ReplicaOp::Epoch(epoch.map(
+            |(pair_number, ended_epoch, acknowledged_epoch)| EpochBoundary {
+                pair_number,
+                ended_epoch,
+                acknowledged_epoch
+            }
+        ))),
     ]
 }
 

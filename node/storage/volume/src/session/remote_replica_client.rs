@@ -152,7 +152,12 @@ impl RemoteReplica {
                     closed: false,
                     blake3,
                 };
-                Ok(OpenedReplicaSession { client, dirty_map: report.with_changes(changes), boot_id, written })
+                Ok(OpenedReplicaSession {
+                    client,
+                    dirty_map: report.with_changes(changes),
+                    boot_id,
+                    written_generation: written,
+                })
             }
         }
     }

@@ -73,7 +73,7 @@ pub async fn serve(
         Err(SessionRefusal::Unavailable { replica: claim.replica, why })
     });
     match opened {
-        Ok(OpenedReplicaSession { client, dirty_map, boot_id, written }) => {
+        Ok(OpenedReplicaSession { client, dirty_map, boot_id, written_generation: written }) => {
             // A coarser bitmap keeps the response small, and still has every change.
             let changes = dirty_map.changes().map(|chunks| chunks.coarsen(CHANGE_RUNS_MAX));
             let response =

@@ -21,7 +21,7 @@ const SKIPPED_RANGES_MAX: usize = 1024;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReplicaComparison {
     /// Everything before this offset was compared, in bytes from the volume's beginning.
-    pub reached: u64,
+    pub compared_up_to: u64,
     /// The comparison is complete. If the channel closes before that, the volume is no longer in use, or another
     /// comparison has begun.
     pub finished: bool,
@@ -116,7 +116,7 @@ impl VolumeHandle {
         input: MirrorInput,
     ) -> Option<watch::Receiver<ReplicaComparison>> {
         let (found, progress) =
-            watch::channel(ReplicaComparison { reached: range.start, ..ReplicaComparison::default() });
+            watch::channel(ReplicaComparison { compared_up_to: range.start, ..ReplicaComparison::default() });
         self.control.send(VolumeControlRequest::Compare { range, input: Box::new(input), found }).await.ok()?;
         Some(progress)
     }
@@ -193,7 +193,11 @@ impl Volume {
     pub(super) fn compare(&mut self, range: Range<u64>, input: MirrorInput, found: watch::Sender<ReplicaComparison>) {
         let end = range.end.min(self.size);
         if range.start >= end {
-            found.send_replace(ReplicaComparison { reached: end, finished: true, ..ReplicaComparison::default() });
+            found.send_replace(ReplicaComparison {
+                compared_up_to: end,
+                finished: true,
+                ..ReplicaComparison::default()
+            });
             return;
         }
         // No requests are made any more: closing the channel tells the caller.
@@ -239,7 +243,7 @@ impl Volume {
         self.events.push_back(MirrorInput::Holes { total_bytes: bytes, bytes: if is_hole { bytes } else { 0 } });
         if !is_hole && self.mirror.is_comparing_behind_copy() {
             // Only a digest has crossed the link, and the copy sets the pace.
-            self.events.push_back(MirrorInput::Credit(bytes));
+            self.events.push_back(MirrorInput::CopyCredit(bytes));
         }
 
         if let Err(why) = &outcome {
@@ -247,7 +251,7 @@ impl Volume {
         }
         let finished = range.end >= *end;
         found.send_modify(|progress| {
-            progress.reached = range.end;
+            progress.compared_up_to = range.end;
             progress.finished = finished;
             progress.record(range, outcome);
         });

@@ -39,7 +39,8 @@ pub struct VolumeHandover {
     /// All in-sync replicas are equal; `None`: that could not be confirmed.
     pub seal: Option<MirrorHandoverSeal>,
     /// The boot IDs of the hosts of all healthy replicas, as last seen.
-    pub boots: BTreeMap<ReplicaId, String>,
+    #[serde(rename = "boots")]
+    pub boot_ids: BTreeMap<ReplicaId, String>,
     /// The guest was in lockstep and continues from the end of this epoch, on its secondary: only replicas there can
     /// be rolled back to that point.
     #[serde(default)]
@@ -55,8 +56,8 @@ pub struct VolumeHandover {
     #[serde(default)]
     pub volume: Option<VolumeId>,
     /// The volume's generation under which this guest wrote last. `None`: from a version that does not say.
-    #[serde(default)]
-    pub under: Option<Generation>,
+    #[serde(rename = "under", default)]
+    pub written_generation: Option<Generation>,
 }
 
 /// The changed chunks and the backup's barrier. `None`: the volume cannot be backed up now.
@@ -106,13 +107,13 @@ pub struct VolumeHandle {
 pub struct VolumeStatus {
     pub replicas: Vec<ReplicaState>,
     /// Requests of the guest in flight.
-    pub pending: usize,
+    pub pending_requests: usize,
     /// The error of the last failed request. It outlasts later successes: the guest may still wait for that request.
     pub last_error: Option<String>,
     /// True until a request succeeds after that error.
     pub last_request_failed: bool,
     /// The reason why it can no longer be used from here, if so.
-    pub stopped: Option<MirrorStopReason>,
+    pub stop_reason: Option<MirrorStopReason>,
     /// Replicas from which the secondary of a lockstep guest may resume. They must not be removed.
     pub rollback_replicas: Vec<ReplicaId>,
 }
@@ -134,9 +135,9 @@ pub struct ReplicaState {
     /// True if there is a session with it.
     pub reachable: bool,
     /// The missing bytes.
-    pub missing: u64,
+    pub missing_bytes: u64,
     /// Bytes copied to it since the volume came into use here, without holes.
-    pub copied: u64,
+    pub copied_bytes: u64,
     pub last_error: Option<String>,
 }
 
@@ -218,7 +219,7 @@ impl VolumeHandle {
     }
 
     /// Reads from these replicas first, the nearest in front.
-    pub async fn prefer(&self, replicas: Vec<ReplicaId>) {
+    pub async fn set_read_preference(&self, replicas: Vec<ReplicaId>) {
         // A volume that has ended reads nothing.
         let _ = self.control.send(VolumeControlRequest::Prefer(replicas)).await;
     }
@@ -229,7 +230,7 @@ impl Volume {
         match command {
             VolumeControlRequest::CopyRate(limit) => self.throttle.limit = limit,
             VolumeControlRequest::BackgroundCopy(is_background) => self.throttle.is_background = is_background,
-            VolumeControlRequest::Prefer(prefer) => self.apply(MirrorInput::Prefer(prefer)),
+            VolumeControlRequest::Prefer(prefer) => self.apply(MirrorInput::SetReadPreference(prefer)),
             VolumeControlRequest::Grow { size, done } => self.grow(size, done),
             VolumeControlRequest::Flush { done } => self.flush_for_owner(done),
             VolumeControlRequest::HandOver { until, reply } => {
@@ -346,10 +347,11 @@ impl Volume {
     pub(super) fn on_sealed(&mut self, seal: Option<MirrorHandoverSeal>) {
         let Some((_, reply)) = self.handing_over.take() else { return };
         self.comparison = None;
-        let boots = self.peers.boot_ids(&self.mirror);
+        let boot_ids = self.peers.boot_ids(&self.mirror);
         self.peers.disconnect_all();
 
-        let handover = VolumeHandover { seal, boots, under: Some(self.generation), ..VolumeHandover::default() };
+        let handover =
+            VolumeHandover { seal, boot_ids, written_generation: Some(self.generation), ..VolumeHandover::default() };
         // If the caller has stopped waiting, it continues without this.
         let _ = reply.send(handover);
     }
@@ -372,16 +374,16 @@ impl Volume {
             id: status.replica,
             healthy: status.healthy,
             reachable: self.peers.is_reachable(status.replica),
-            missing: status.missing,
-            copied: self.peers.copied(status.replica),
+            missing_bytes: status.missing_bytes,
+            copied_bytes: self.peers.copied(status.replica),
             last_error: self.peers.last_error(status.replica),
         };
         let status = VolumeStatus {
             replicas: snapshot.replicas.into_iter().map(to_state).collect(),
-            pending: snapshot.pending,
+            pending_requests: snapshot.pending_requests,
             last_error: self.last_error.clone(),
             last_request_failed: self.last_request_failed,
-            stopped: self.stopped,
+            stop_reason: self.stopped,
             rollback_replicas: self.peers.rollback_replicas(),
         };
         self.status.send_if_modified(|shown| {

@@ -166,17 +166,17 @@ impl Volume {
             MirrorEffect::Submit { replica, tag, request, op, range } => {
                 let data = self.prepare_request(replica, tag, request, &op, &range);
                 if let Err(failure) = self.peers.submit(replica, ReplicaRequest { tag, op, range, data }) {
-                    self.events.push_back(MirrorInput::Done { tag, outcome: Err(failure) });
+                    self.events.push_back(MirrorInput::ReplicaOpDone { tag, outcome: Err(failure) });
                 }
             }
             MirrorEffect::Reply { request, result } => self.complete(request, result),
             MirrorEffect::Disconnect { replica } => self.peers.disconnect(replica, "it has failed"),
-            MirrorEffect::Leave { replica, version, reason: why } => {
+            MirrorEffect::ProposeLeave { replica, version, reason: why } => {
                 tracing::warn!(volume = self.name, %replica, why, "removing a replica from the in-sync set");
                 self.peers.set_error(replica, &why);
                 self.peers.propose(InSyncSetChange::Leave { replica, version, reason: why });
             }
-            MirrorEffect::Join { replica, version } => {
+            MirrorEffect::ProposeJoin { replica, version } => {
                 tracing::info!(volume = self.name, %replica, "a replica has caught up");
                 self.peers.propose(InSyncSetChange::Join { replica, version });
             }
@@ -328,7 +328,7 @@ impl Volume {
             }
             Err(failure) => Err(failure),
         };
-        self.apply(MirrorInput::Done { tag, outcome });
+        self.apply(MirrorInput::ReplicaOpDone { tag, outcome });
         // The mirror requests the copy immediately or never.
         self.copy_data.remove(&tag);
     }
@@ -383,7 +383,7 @@ impl Volume {
         let Poll::Ready(bytes) = grant.as_mut().poll(cx) else { return false };
         self.throttle.grant = None;
         self.throttle.owed = self.throttle.owed.saturating_sub(bytes);
-        self.apply(MirrorInput::Credit(bytes));
+        self.apply(MirrorInput::CopyCredit(bytes));
         true
     }
 
@@ -436,7 +436,7 @@ impl Volume {
         self.throttle.grant = None;
         self.throttle.owed = 0;
         if credit > 0 {
-            self.apply(MirrorInput::Credit(credit));
+            self.apply(MirrorInput::CopyCredit(credit));
         }
     }
 

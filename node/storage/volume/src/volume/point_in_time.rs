@@ -41,7 +41,7 @@ pub struct PointInTimeRequest {
     /// Changes are widened to units of this many bytes.
     pub unit_bytes: u64,
     /// The chunks that will be read even if they have not changed.
-    pub also: VolumeChunkSet,
+    pub extra_chunks: VolumeChunkSet,
 }
 
 /// A place for the old data of one volume.
@@ -203,7 +203,7 @@ impl Volume {
     /// base.
     pub(super) fn begin_point_in_time(
         &mut self,
-        PointInTimeRequest { id, base, targets, unit_bytes, mut also }: PointInTimeRequest,
+        PointInTimeRequest { id, base, targets, unit_bytes, mut extra_chunks }: PointInTimeRequest,
     ) -> Option<(VolumeChunkSet, InstalledBarrier)> {
         if self.is_closed_to_new_work() || self.is_restoring() {
             return None;
@@ -226,8 +226,8 @@ impl Volume {
 
         // Only a tick notices a replica that does not answer.
         self.tick_soon();
-        also.union(&changed);
-        let barrier = self.install_barrier(BarrierPurpose::Backup, also);
+        extra_chunks.union(&changed);
+        let barrier = self.install_barrier(BarrierPurpose::Backup, extra_chunks);
         Some((changed, barrier))
     }
 }

@@ -372,7 +372,7 @@ impl Volume {
         }
 
         self.apply(MirrorInput::Unseal);
-        self.apply(MirrorInput::Active(active));
+        self.apply(MirrorInput::ActiveExtents(active));
         // Apply the decisions made meanwhile.
         self.released.clear();
         if let Some(set) = self.latest_set.clone() {
@@ -422,7 +422,7 @@ impl Volume {
         }
 
         if self.mirror.is_healthy(replica) {
-            self.apply(MirrorInput::Active(dirty_map.active().clone()));
+            self.apply(MirrorInput::ActiveExtents(dirty_map.active().clone()));
         } else if was_outside && self.mirror.can_resync(replica) {
             // It may differ wherever its own log has marks (safety rule 14). The mirror knows the rest.
             let mut lacks = VolumeChunkSet::from(dirty_map.active());

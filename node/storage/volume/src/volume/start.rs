@@ -74,8 +74,8 @@ pub type ConnectedReplica = OpenedReplicaSession<Box<dyn ReplicaClient>>;
 impl<S: ReplicaClient + 'static> OpenedReplicaSession<S> {
     /// Erases whether the replica is local or remote.
     pub fn boxed(self) -> ConnectedReplica {
-        let Self { client, dirty_map, boot_id, written } = self;
-        ConnectedReplica { client: Box::new(client), dirty_map, boot_id, written }
+        let Self { client, dirty_map, boot_id, written_generation } = self;
+        ConnectedReplica { client: Box::new(client), dirty_map, boot_id, written_generation }
     }
 }
 
@@ -103,9 +103,9 @@ pub struct VolumeStartParams {
     pub handover: Option<VolumeHandover>,
     /// The authoritative replica, if reachable. For a guest that resumes from an epoch it is the only choice, and
     /// [`ReplicaConnector::open`] has it rolled back.
-    pub authority: ReplicaId,
+    pub authoritative_replica: ReplicaId,
     /// Replicas to read from, the nearest first.
-    pub prefer: Vec<ReplicaId>,
+    pub read_preference: Vec<ReplicaId>,
     /// The limits of the mirror.
     pub limits: MirrorLimits,
 }
@@ -146,7 +146,7 @@ impl Volume {
         let InSyncSet { version, members, replicas, retiring } = set.borrow_and_update().clone();
         let from_epoch = plan.handover.as_ref().is_some_and(|handover| handover.epoch.is_some());
         let mut sessions = if from_epoch {
-            connect_only(plan.authority, &*connector, &replicas).await
+            connect_only(plan.authoritative_replica, &*connector, &replicas).await
         } else {
             connect_all(&replicas, &*connector, &members).await
         };
@@ -156,14 +156,14 @@ impl Volume {
             .map_err(|source| VolumeStartError::Takeover { volume: plan.name.clone(), source })?;
         let committed = (version, members.clone());
         let missing = resync.missing.clone();
-        let mirror = Mirror::new(plan.size, plan.limits, committed, missing, &resync.active, plan.prefer)
+        let mirror = Mirror::new(plan.size, plan.limits, committed, missing, &resync.active, plan.read_preference)
             .with_changes(resync.changes);
         let peers = ReplicaConnections::new(connector, &replicas);
         let (mut volume, handle) = Self::new(plan.name, plan.size, plan.generation, mirror, peers, set);
 
         // With the previous writer's boot IDs, a reboot is noticed even on a host that is only reached later.
         if let Some(handover) = plan.handover {
-            for (id, boot_id) in handover.boots {
+            for (id, boot_id) in handover.boot_ids {
                 if !sessions.connected.contains_key(&id) && replicas.contains(&id) {
                     volume.peers.seed_boot_id(id, boot_id);
                 }
@@ -272,8 +272,8 @@ fn choose_authority(
 ) -> Result<ReplicaId, VolumeStartError> {
     // Every in-sync replica has all acknowledged writes. The log's choice is preferred, so that two starts choose the
     // same one.
-    if members.contains(&plan.authority) && sessions.connected.contains_key(&plan.authority) {
-        return Ok(plan.authority);
+    if members.contains(&plan.authoritative_replica) && sessions.connected.contains_key(&plan.authoritative_replica) {
+        return Ok(plan.authoritative_replica);
     }
     if let Some(member) = members.iter().find(|member| sessions.connected.contains_key(member)) {
         return Ok(*member);
@@ -307,15 +307,16 @@ fn initial_resync_plan(
     // A paused guest must not continue on a disk that another has written to since (safety rule 17). Under the next
     // generation only this guest can have written. A restarted daemon knows only that its replica was opened then,
     // perhaps by an earlier attempt to resume this guest.
-    let others_could_write = handover.under.is_some_and(|under| plan.generation > under.next());
-    if others_could_write && connected.values().any(|session| session.written > handover.under) {
+    let others_could_write = handover.written_generation.is_some_and(|under| plan.generation > under.next());
+    if others_could_write && connected.values().any(|session| session.written_generation > handover.written_generation)
+    {
         return Err(VolumeTakeoverError::StaleGuest);
     }
 
     // A replica for which the previous writer names no boot ID counts as rebooted, too.
     let mut rebooted = BTreeSet::new();
     for (id, session) in connected {
-        if handover.boots.get(id) != Some(&session.boot_id) {
+        if handover.boot_ids.get(id) != Some(&session.boot_id) {
             rebooted.insert(*id);
         }
     }
@@ -338,7 +339,7 @@ fn is_unwritten_since(
     connected: &BTreeMap<ReplicaId, ConnectedReplica>,
 ) -> bool {
     let mut sessions = members.iter().filter_map(|member| connected.get(member));
-    sessions.all(|session| session.written.is_some_and(|written| written <= generation))
+    sessions.all(|session| session.written_generation.is_some_and(|written| written <= generation))
 }
 
 /// Opens a session with the replica that is rolled back to an epoch. It waits for no other replica: their hosts may be

@@ -9,8 +9,8 @@ use super::{
 
 const WRITTEN: u64 = 2 * EXTENT_BYTES + 8192;
 
-fn backup(point: u64) -> ChangeId {
-    ChangeId { target: 1, point }
+fn backup(nonce: u64) -> ChangeId {
+    ChangeId { target: 1, nonce }
 }
 
 fn chunk_at(offset: u64) -> VolumeChunkSet {
@@ -44,7 +44,7 @@ async fn written_after_backup() -> (VolumeFixture, Volume, VolumeHandle) {
 #[tokio::test]
 async fn failed_backup_loses_no_change_and_older_bitmaps_are_dropped() {
     let (_fixture, mut volume, handle) = written_after_backup().await;
-    let elsewhere = ChangeId { target: 2, point: 1 };
+    let elsewhere = ChangeId { target: 2, nonce: 1 };
     track(&mut volume, &handle, elsewhere, None).await.unwrap();
     assert_eq!(changed(&mut volume, &handle, 1, 2).await, chunk_at(WRITTEN));
     assert_eq!(changed(&mut volume, &handle, 1, 3).await, chunk_at(WRITTEN), "backup 2 has failed");
@@ -52,13 +52,13 @@ async fn failed_backup_loses_no_change_and_older_bitmaps_are_dropped() {
     assert_eq!(changed(&mut volume, &handle, 3, 4).await, chunk_at(0));
     assert_eq!(changed(&mut volume, &handle, 1, 5).await.bytes(), SIZE);
 
-    let next = track(&mut volume, &handle, ChangeId { point: 2, ..elsewhere }, Some(elsewhere)).await;
+    let next = track(&mut volume, &handle, ChangeId { nonce: 2, ..elsewhere }, Some(elsewhere)).await;
     assert_eq!(next, Some(chunk_at(0)), "another target's bitmap stays");
 
-    let removed = ChangeId { target: 3, point: 1 };
+    let removed = ChangeId { target: 3, nonce: 1 };
     track(&mut volume, &handle, removed, None).await.unwrap();
     changed(&mut volume, &handle, 5, 6).await;
-    let next = track(&mut volume, &handle, ChangeId { point: 2, ..removed }, Some(removed)).await;
+    let next = track(&mut volume, &handle, ChangeId { nonce: 2, ..removed }, Some(removed)).await;
     assert_eq!(next.unwrap().bytes(), SIZE, "that of an unknown target does not");
 }
 

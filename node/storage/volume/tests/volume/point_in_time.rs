@@ -18,7 +18,7 @@ pub(super) fn request(id: ChangeId, base: Option<ChangeId>) -> PointInTimeReques
         base,
         targets: [1, 2].into(),
         unit_bytes: DIRTY_CHUNK_BYTES,
-        also: VolumeChunkSet::default(),
+        extra_chunks: VolumeChunkSet::default(),
     }
 }
 
@@ -29,7 +29,7 @@ pub(super) fn scratch(room: u64) -> ScratchFile {
 }
 
 async fn first_backup(volume: &mut Volume, handle: &VolumeHandle, room: u64) -> PointInTime {
-    poll_while(volume, handle.point_in_time(request(ChangeId { target: 1, point: 1 }, None), scratch(room)))
+    poll_while(volume, handle.point_in_time(request(ChangeId { target: 1, nonce: 1 }, None), scratch(room)))
         .await
         .unwrap()
 }

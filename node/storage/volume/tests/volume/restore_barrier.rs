@@ -29,7 +29,7 @@ async fn requests_wait_for_restored_data_and_writes_are_never_replaced() {
         barrier.open_to_reads(first_chunk()).await;
     };
     assert_eq!(tokio::join!(read(&mut volume, 0, 8192), deliver).0, restored);
-    let backup = handle.point_in_time(request(ChangeId { target: 1, point: 1 }, None), scratch(0));
+    let backup = handle.point_in_time(request(ChangeId { target: 1, nonce: 1 }, None), scratch(0));
     assert!(poll_while(&mut volume, backup).await.is_none(), "a backup would lift the barrier");
 
     let record = async {

@@ -164,8 +164,8 @@ pub(crate) async fn mirrored(options: ServeBenchVolumeArgs) -> Result<()> {
         size,
         generation,
         handover: None,
-        authority: LOCAL_REPLICA,
-        prefer: vec![LOCAL_REPLICA],
+        authoritative_replica: LOCAL_REPLICA,
+        read_preference: vec![LOCAL_REPLICA],
         limits: MirrorLimits::default(),
     };
     let (volume, handle) = Volume::start(plan, connector.clone(), set.subscribe()).await?;
@@ -259,7 +259,7 @@ fn check_in_sync(handle: &VolumeHandle, count: usize) -> Result<()> {
     let status = handle.status().borrow().clone();
     ensure!(status.replicas.len() == count, "there are {} replicas of {count}", status.replicas.len());
     for replica in &status.replicas {
-        let healthy = replica.healthy && replica.reachable && replica.missing == 0 && replica.copied == 0;
+        let healthy = replica.healthy && replica.reachable && replica.missing_bytes == 0 && replica.copied_bytes == 0;
         ensure!(healthy, "a replica is unhealthy: {replica:?}");
     }
     Ok(())
@@ -306,8 +306,8 @@ impl ReplicaConnector for BenchReplicaConnector {
 }
 
 fn connected<S: ReplicaClient + 'static>(opened: OpenedReplicaSession<S>) -> ConnectedReplica {
-    let OpenedReplicaSession { client, dirty_map, boot_id, written, .. } = opened;
-    ConnectedReplica { client: Box::new(client), dirty_map, boot_id, written }
+    let OpenedReplicaSession { client, dirty_map, boot_id, written_generation, .. } = opened;
+    ConnectedReplica { client: Box::new(client), dirty_map, boot_id, written_generation }
 }
 
 struct BenchReplicaService {

@@ -33,14 +33,14 @@ impl FuzzedProposalLog {
         let volume = VolumeId(input.int_in_range(1..=VOLUMES)?);
         let known = self.state.volumes.get(&volume);
         let expect = Generation(off_by(input, known.map_or(0, |it| it.generation.0))?);
-        let version = off_by(input, known.map_or(1, |it| it.version))?;
+        let version = off_by(input, known.map_or(1, |it| it.set_version))?;
         let replicas: Vec<ReplicaId> = known.map(|it| it.replicas.keys().copied().collect()).unwrap_or_default();
-        let replica = match known.and_then(|it| it.moving) {
+        let replica = match known.and_then(|it| it.migration) {
             Some(migration) if input.arbitrary()? => migration.to,
             _ if replicas.is_empty() => ReplicaId(9),
             _ => *input.choose(&replicas)?,
         };
-        let op = known.and_then(|it| it.moving).map_or(OpId([9; 16]), |migration| migration.op);
+        let op = known.and_then(|it| it.migration).map_or(OpId([9; 16]), |migration| migration.op);
         let node = NodeId(input.int_in_range(1..=NODES)?);
         let pool = PoolId(input.int_in_range(1..=NODES + 1)?);
         let vm = VmId(input.int_in_range(1..=VMS)?);
@@ -49,7 +49,7 @@ impl FuzzedProposalLog {
             _ if input.ratio(1, 8)? => None,
             5 | 6 => known.and_then(|it| self.state.node_of_replica(it, replica)),
             9..=11 | 16 => known.and_then(|it| self.state.writer(it)).map(|writer| writer.node),
-            15 => known.and_then(|it| it.holder).map(|held| held.owner.node),
+            15 => known.and_then(|it| it.hold).map(|held| held.owner.node),
             _ => None,
         };
         let by = by.unwrap_or(node);
@@ -81,7 +81,7 @@ impl FuzzedProposalLog {
                 let purpose = *input.choose(&[Import, Export, Copy, Verify])?;
                 VolumeCommand::HoldVolume { volume, expect, incarnation, purpose }.into()
             }
-            15 => VolumeCommand::DropVolume { volume, expect, done: input.arbitrary()? }.into(),
+            15 => VolumeCommand::ReleaseHold { volume, expect, done: input.arbitrary()? }.into(),
             16 => {
                 let equal = input.ratio(3, 4)?;
                 let comparison = if equal {
@@ -89,16 +89,24 @@ impl FuzzedProposalLog {
                 } else {
                     ReplicaDigestComparison::Different(text(input)?)
                 };
-                VolumeCommand::Compared { volume, op, generation: expect, version, comparison }.into()
+                VolumeCommand::RecordComparison { volume, op, generation: expect, version, comparison }.into()
             }
             _ => match input.int_in_range(0..=2_u8)? {
                 0 => {
-                    let keep_ms = input.arbitrary()?;
+                    let retention_ms = input.arbitrary()?;
                     let bandwidth = input.arbitrary()?;
-                    VolumeCommand::BeginVolumeMove { volume, from: replica, pool, keep_ms, version, bandwidth }.into()
+                    VolumeCommand::BeginStorageMigration {
+                        volume,
+                        from: replica,
+                        pool,
+                        retention_ms,
+                        version,
+                        bandwidth,
+                    }
+                    .into()
                 }
                 1 => Command::Cancel { op },
-                _ => VolumeCommand::EndVolumeMove { volume, op, version }.into(),
+                _ => VolumeCommand::EndStorageMigration { volume, op, version }.into(),
             },
         };
         Ok((by, command))

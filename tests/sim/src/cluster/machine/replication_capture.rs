@@ -73,10 +73,12 @@ impl ReplicableGuest for SimQemu {
     }
 
     /// These guests are so small that all retained pages are compared and repaired. In a large guest they would not be.
-    fn record_verify(&self, MemoryVerifyProgress { differed, .. }: MemoryVerifyProgress) {
-        if differed > 0 {
-            self.recorder
-                .violation(format!("{differed} retained pages of {} differ but are in no trace (rule 26)", self.vm));
+    fn record_verify(&self, MemoryVerifyProgress { mismatched_pages, .. }: MemoryVerifyProgress) {
+        if mismatched_pages > 0 {
+            self.recorder.violation(format!(
+                "{mismatched_pages} retained pages of {} differ but are in no trace (rule 26)",
+                self.vm
+            ));
         }
     }
 

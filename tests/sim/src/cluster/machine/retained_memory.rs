@@ -19,7 +19,7 @@ impl SimQemu {
         let Some(RetainedMemoryInfo { trace: Some((pair, written)) }) = self.retained_memory() else { return };
         self.retain_memory(None);
         if let Ok(reader) = self.track().await {
-            reader.mark(written);
+            reader.mark_dirty(written);
             self.traces.lock().begin(pair, &reader);
         }
     }
@@ -31,7 +31,7 @@ impl SimQemu {
         let mut written = PageSet::empty(self.memory.pages());
         self.distribute_dirty();
         if self.recorder.control != Some(ClusterSimNegativeControl::StaleRetainedMemory) {
-            reader.unconfirmed(&mut written);
+            reader.add_unconfirmed_to(&mut written);
         }
         self.retain_memory(Some((pair, written)));
     }

@@ -59,10 +59,10 @@ impl SafetyRecorderState {
             self.outcome.milestones.reach(ClusterSimMilestone::LevelRoseInLockstep);
         }
         for (id, volume) in
-            state.volumes.iter().filter(|(id, it)| before.volumes.get(id).is_none_or(|old| old.set != it.set))
+            state.volumes.iter().filter(|(id, it)| before.volumes.get(id).is_none_or(|old| old.in_sync != it.in_sync))
         {
             let pools: Vec<String> =
-                volume.set.iter().map(|replica| state.replica_location(volume, *replica)).collect();
+                volume.in_sync.iter().map(|replica| state.replica_location(volume, *replica)).collect();
             self.note(print, format!("entry {applied}: {id} is in sync in {}", pools.join(", ")));
         }
         for (id, vm) in state.vms.iter() {
@@ -80,7 +80,7 @@ impl SafetyRecorderState {
             }
             if old.map(|old| (&old.phase, &old.pair)) != Some((&vm.phase, &vm.pair)) {
                 let pair_text = vm.pair.as_ref().map_or_else(String::new, |pair| {
-                    let what = if pair.protects { "protected by" } else { "copied to" };
+                    let what = if pair.is_protecting { "protected by" } else { "copied to" };
                     format!(", {what} {}", pair.secondary)
                 });
                 let line = format!("{id} {} {}{pair_text}", vm.generation, vm.phase);
@@ -106,7 +106,7 @@ impl SafetyRecorderState {
 
     fn on_phase_change(&mut self, before: &Vm, after: &Vm) -> Result<(), String> {
         let Some(owner) = before.phase.owner() else { return Ok(()) };
-        let secondary = before.pair.as_ref().filter(|pair| pair.protects).map(|pair| pair.secondary);
+        let secondary = before.pair.as_ref().filter(|pair| pair.is_protecting).map(|pair| pair.secondary);
         if secondary.is_some() && after.phase.owner() == secondary && !after.has_synced_secondary() {
             self.on_takeover(owner);
         }
@@ -204,5 +204,9 @@ fn lost_secondary_needlessly(before: &ClusterState, old: &Vm, after: &ClusterSta
     let Some(secondary) = old.owner_and_secondary().1.filter(|_| is_lost) else { return false };
     let has_to_go = before.unwanted_pair(old).is_some() || before.awaits_unpairing(old.id);
     let is_unfit = after.unsynced_volume_on(&new.spec, secondary.node).is_some();
-    is_wanted(old) && is_wanted(new) && old.protection_asked == new.protection_asked && !has_to_go && !is_unfit
+    is_wanted(old)
+        && is_wanted(new)
+        && old.protection_requested_at == new.protection_requested_at
+        && !has_to_go
+        && !is_unfit
 }

@@ -33,14 +33,14 @@ impl SafetyRecorderFixture {
             Self { recorder: SafetyRecorder::new(false, None), state: ClusterState::default(), entries: 0 };
         let address = |node: Owner| SocketAddr::from(([127, 0, 0, 1], u16::try_from(node.node.0).unwrap()));
         let start = |node| {
-            let after = Incarnation(0);
-            let facts = HostCapabilities::default().with_level(LEVEL);
-            Command::StartIncarnation { after, address: address(node), facts }
+            let previous_incarnation = Incarnation(0);
+            let capabilities = HostCapabilities::default().with_level(LEVEL);
+            Command::StartIncarnation { previous_incarnation, address: address(node), capabilities }
         };
         let cluster = ClusterId([7; 16]);
         let name = "n2".to_owned();
         let secret_hash = [2; 32];
-        history.commit(ONE, Command::Found { cluster, name: "n1".to_owned(), address: address(ONE), key: [1; 32] });
+        history.commit(ONE, Command::Bootstrap { cluster, name: "n1".to_owned(), address: address(ONE), key: [1; 32] });
         history.commit(ONE, start(ONE));
         let node_name = name.clone();
         history.commit(ONE, Command::AddToken { secret_hash, node_name, expires: u64::MAX, witness: false });
@@ -58,9 +58,9 @@ impl SafetyRecorderFixture {
         let proposal = Proposal {
             user: None,
             scope: None,
-            trigger: None,
+            automatic_reason: None,
             id: OpId([self.entries; 16]),
-            by: by.node,
+            proposer: by.node,
             at: 1,
             command,
         };

@@ -34,7 +34,7 @@ impl LockstepSecondaryReplicas {
 
     /// The last epoch, as replicas are told of it.
     pub(super) fn epoch(&self) -> EpochBoundary {
-        EpochBoundary { pair: self.number, ended: self.ended, safe: self.acked }
+        EpochBoundary { pair_number: self.number, ended_epoch: self.ended, acknowledged_epoch: self.acked }
     }
 
     /// The guest has these volumes from the next epoch on.

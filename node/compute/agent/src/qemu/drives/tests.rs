@@ -38,8 +38,8 @@ impl ReplicaConnector for TestConnector {
             let me = Owner { node: NodeId(1), incarnation: Incarnation(1) };
             let claim = ReplicaClaim::new(VolumeId(1), replica, Generation(1), me, SIZE);
             let opened = registry.open(&claim, &path).await?;
-            let OpenedReplicaSession { client, dirty_map, boot_id, written } = opened;
-            Ok(ConnectedReplica { client: Box::new(client), dirty_map, boot_id, written })
+            let OpenedReplicaSession { client, dirty_map, boot_id, written_generation } = opened;
+            Ok(ConnectedReplica { client: Box::new(client), dirty_map, boot_id, written_generation })
         })
     }
 
@@ -85,8 +85,8 @@ impl VolumeProvider for TestNode {
             size: SIZE,
             generation: Generation(1),
             handover,
-            authority: REPLICA,
-            prefer: vec![REPLICA],
+            authoritative_replica: REPLICA,
+            read_preference: vec![REPLICA],
             limits: Default::default(),
         };
         let started = Volume::start(plan, self.to.clone(), self.set.subscribe()).await;
@@ -133,7 +133,7 @@ async fn a_flush_after_the_handover_does_not_block_the_shutdown() {
     let flush = [&b"\x25\x60\x95\x13\0\0\0\x03"[..], &[0; 20]].concat();
     rustix::io::write(&qemu, &[handshake, flush].concat()).unwrap();
     let mut status = drives.open_volumes().remove(0).status();
-    status.wait_for(|status| status.pending == 1).await.unwrap();
+    status.wait_for(|status| status.pending_requests == 1).await.unwrap();
 
     assert!(tokio::time::timeout(Duration::from_secs(10), drives.shutdown()).await.is_ok());
 }
@@ -217,7 +217,7 @@ async fn no_resume_if_disk_may_have_lost_writes() {
     let used = drives.open_volumes().remove(0);
     used.relinquish().await;
     let mut status = used.status();
-    let over = status.wait_for(|status| status.stopped.is_some());
+    let over = status.wait_for(|status| status.stop_reason.is_some());
     assert!(tokio::time::timeout(Duration::from_secs(10), over).await.is_ok(), "it is still in use");
 
     // It was paused without a lease, and may have been paired meanwhile.
@@ -237,7 +237,7 @@ async fn lost_writes_force_a_reboot() {
     // Only a replica that lacks everything is left in the set.
     node.set.send_modify(|set| (set.version, set.members) = (2, [ReplicaId(2)].into()));
     let mut status = drives.open_volumes().remove(0).status();
-    let over = status.wait_for(|status| status.stopped.is_some());
+    let over = status.wait_for(|status| status.stop_reason.is_some());
     assert!(tokio::time::timeout(Duration::from_secs(10), over).await.is_ok(), "it is still in use");
     assert!(drives.lost_writes().is_some_and(|why| why.contains("removed from the in-sync set")));
     drives.shutdown().await;
@@ -245,9 +245,12 @@ async fn lost_writes_force_a_reboot() {
 
 #[tokio::test]
 async fn unresumed_kept_guest_follows_volume_generation() {
-    let under = |packed: &Bytes| split_handovers(packed).unwrap().0[0].under;
-    let handovers =
-        vec![VolumeHandover { under: Some(Generation(7)), volume: Some(VolumeId(1)), ..VolumeHandover::default() }];
+    let under = |packed: &Bytes| split_handovers(packed).unwrap().0[0].written_generation;
+    let handovers = vec![VolumeHandover {
+        written_generation: Some(Generation(7)),
+        volume: Some(VolumeId(1)),
+        ..VolumeHandover::default()
+    }];
     let left = pack(&handovers, &Bytes::from_static(b"devices")).unwrap();
     let now = |generation| under(&reseal_state(&left, |_| Some(Generation(generation))).unwrap());
     assert_eq!(now(8), Some(Generation(8)), "it was killed before");

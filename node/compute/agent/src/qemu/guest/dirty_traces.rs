@@ -53,7 +53,7 @@ impl QemuGuest {
         self.retain_memory(None);
         match self.track().await {
             Ok(reader) => {
-                reader.mark(written);
+                reader.mark_dirty(written);
                 self.lockstep().traces.begin(pair, &reader);
             }
             Err(error) => {
@@ -79,7 +79,7 @@ impl QemuGuest {
         }
 
         let mut written = PageSet::empty(self.memory.pages());
-        reader.unconfirmed(&mut written);
+        reader.add_unconfirmed_to(&mut written);
         self.retain_memory(Some((pair, Some(&written))));
         Ok(())
     }

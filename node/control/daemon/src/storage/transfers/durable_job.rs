@@ -263,7 +263,8 @@ impl TransferService {
 
     /// Runs the jobs that earlier daemons left unfinished. Their volumes must have been deleted.
     pub(crate) async fn restart_transfers(&self) {
-        let left = self.own_jobs().into_iter().filter(|(_, job)| !self.cluster.applied().is_current(job.owner));
+        let left =
+            self.own_jobs().into_iter().filter(|(_, job)| !self.cluster.applied().is_current_incarnation(job.owner));
         futures::future::join_all(left.map(|(id, job)| self.restart_transfer(id, job))).await;
     }
 

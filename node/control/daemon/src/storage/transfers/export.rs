@@ -90,7 +90,7 @@ struct IncrementalExportBase {
 
 /// Finds a snapshot of `volume` or, if `volume` is a snapshot itself, of its original.
 fn find_base(state: &ClusterState, volume: &Volume, since: &str) -> Result<IncrementalExportBase, ApiError> {
-    let original = volume.snapshot.as_ref().map_or(volume.id, |snapshot| snapshot.of);
+    let original = volume.snapshot.as_ref().map_or(volume.id, |snapshot| snapshot.source_volume);
     // Users give either a snapshot's full name, `VOLUME@LABEL`, or just its label.
     let is_named = |candidate: &&Volume| {
         candidate.name == since || candidate.snapshot.as_ref().is_some_and(|snapshot| snapshot.label == since)

@@ -101,13 +101,13 @@ impl VmCreationJournal {
 
     /// The name alone is not enough: somebody else may have created a volume of that name since.
     fn covers(&self, volume: &Volume) -> bool {
-        self.pending.volumes.get(&volume.name) == Some(&volume.created)
+        self.pending.volumes.get(&volume.name) == Some(&volume.created_at)
     }
 }
 
 /// True if no VM can have written to a volume that was made for a new VM.
 fn is_untouched(volume: &Volume) -> bool {
-    volume.incomplete || volume.generation <= IMPORTED
+    volume.import_incomplete || volume.generation <= IMPORTED
 }
 
 fn write(path: &Path, pending: &UnfinishedVmCreation) -> Result<(), StateDirError> {
@@ -179,7 +179,8 @@ mod tests {
 
         let found = load_leftovers(&dir);
         let [found] = &found[..] else { panic!("{found:?}") };
-        let made = |name: &str, created| found.covers(&Volume { name: name.into(), created, ..volume(&[1], &[1]) });
+        let made =
+            |name: &str, created_at| found.covers(&Volume { name: name.into(), created_at, ..volume(&[1], &[1]) });
         assert!(made("web", 1000) && made("web-seed", 1001));
         assert!(!made("web", 1001), "somebody else's, of the same name");
         assert!(!made("data", 1000));
@@ -190,8 +191,11 @@ mod tests {
 
     #[test]
     fn used_volume_is_never_a_leftover() {
-        let at =
-            |generation, incomplete| Volume { generation: Generation(generation), incomplete, ..volume(&[1], &[1]) };
+        let at = |generation, import_incomplete| Volume {
+            generation: Generation(generation),
+            import_incomplete,
+            ..volume(&[1], &[1])
+        };
         assert!(is_untouched(&at(0, false)), "created");
         assert!(is_untouched(&at(1, true)), "half an import");
         assert!(is_untouched(&at(2, false)), "imported");

@@ -70,7 +70,7 @@ enum VncUpstreamEvent {
 
 /// True if the VM has a screen, or gets one at its next start.
 pub(super) fn has_screen(vm: &Vm) -> bool {
-    vm.spec.screen || vm.next.as_ref().is_some_and(|next| next.screen)
+    vm.spec.screen || vm.next_spec.as_ref().is_some_and(|next| next.screen)
 }
 
 struct VncRelaySession {
