@@ -143,9 +143,27 @@ impl ImageView {
 }
 
 impl PartialVm {
+    /// Rewrites a request for a VM from `image` so that a daemon up to 0.4.0 understands it too.
+    pub fn adapt_to_older_daemons(&mut self, image: &ImageView) {
+        self.insist_on_bios();
+        if self.settings.firmware == Some(Firmware::SeaBios) {
+            // Such a daemon would inherit Secure Boot, and then refuse the BIOS.
+            self.settings.secure_boot.get_or_insert(false);
+        }
+
+        // It rejects these fields even if they are empty, and an empty list only serves to override a template's.
+        let inherited = image.settings();
+        if inherited.boot_order.unwrap_or_default().is_empty() {
+            self.settings.boot_order.take_if(|devices| devices.is_empty());
+        }
+        if inherited.buses.unwrap_or_default().is_empty() {
+            self.settings.buses.take_if(|buses| buses.is_empty());
+        }
+    }
+
     /// Spells a BIOS as `seabios`. Neither the `windows` of a template nor a daemon up to 0.4.0, which takes `bios` for
     /// an omitted setting, turns that into UEFI.
-    pub fn insist_on_bios(&mut self) {
+    fn insist_on_bios(&mut self) {
         if self.settings.firmware != Some(Firmware::Bios) {
             return;
         }
@@ -165,8 +183,17 @@ impl PartialVm {
         given.initrd.take_if(|initrd| initrd.is_empty());
         given.append.take_if(|append| append.is_empty());
         given.nics.take_if(|nics| nics.is_empty());
+        // An empty CPU model asks for the default, which for a clone is its template's.
+        given.cpu.take_if(|cpu| cpu.is_empty());
 
         let mut inherited = image.settings();
+        if let Some(template) = &image.template
+            && inherited.sata_disks == Some(u8::MAX)
+            && given.sata_disks.is_some_and(|count| usize::from(count) >= template.volumes.len())
+        {
+            // The count only repeats that all disks are SATA disks, so the cloud-init disk must be one too.
+            given.sata_disks = Some(u8::MAX);
+        }
         if given.kernel.is_some() {
             // The template's initrd and command line belong to its kernel, and UEFI boots no kernel.
             inherited.initrd = None;
@@ -201,19 +228,31 @@ mod tests {
     use super::*;
     use crate::GuestWatchdogAction;
 
-    /// The VM that the request `vm` makes from a Windows template.
-    fn clone(vm: Value) -> CreateVm {
+    fn windows_template() -> ImageView {
         let template = json!({
             "name": "golden", "volumes": ["root"], "nics": [{ "bridge": "br0" }], "sata_disks": 1, "max_vcpus": 8,
             "windows": true, "firmware": "uefi", "secure_boot": true, "screen": true, "watchdog": "restart",
             "boot_order": ["cdrom"], "machine": "pc-q35-7.2", "priority": "high", "autostart": false, "tags": ["old"],
+            "cpu": "x86-64-v2",
         });
         let image = json!({
             "name": "golden", "kind": "template", "template": template, "size_bytes": 1, "volumes": [], "pools": [],
             "notes": "", "managed_by": "", "created": 0,
         });
+        serde_json::from_value(image).unwrap()
+    }
+
+    /// The VM that the request `vm` makes from a Windows template.
+    fn clone(vm: Value) -> CreateVm {
         let request: VmFromImage = serde_json::from_value(json!({ "vm": vm })).unwrap();
-        request.vm.with_image(&serde_json::from_value(image).unwrap())
+        request.vm.with_image(&windows_template())
+    }
+
+    /// The settings that a client sends for `vm`.
+    fn sent(vm: Value, image: &ImageView) -> Value {
+        let mut vm: PartialVm = serde_json::from_value(vm).unwrap();
+        vm.adapt_to_older_daemons(image);
+        json!(vm.settings)
     }
 
     #[test]
@@ -223,6 +262,7 @@ mod tests {
         let expected = json!({
             "name": "web", "nics": [{ "bridge": "br0" }], "sata_disks": 255, "max_vcpus": 8, "windows": true,
             "firmware": "uefi", "secure_boot": true, "screen": true, "watchdog": "restart", "boot_order": ["cdrom"],
+            "cpu": "x86-64-v2",
         });
         assert_eq!(vm, serde_json::from_value::<CreateVm>(expected).unwrap());
     }
@@ -249,6 +289,34 @@ mod tests {
         for firmware in ["bios", "seabios"] {
             let vm = clone(json!({ "name": "web", "firmware": firmware }));
             assert_eq!((vm.firmware(), vm.has_secure_boot(), vm.windows), (Firmware::Bios, false, true), "{firmware}");
+        }
+    }
+
+    #[test]
+    fn an_empty_cpu_model_is_inherited() {
+        assert_eq!(clone(json!({ "name": "web", "cpu": "" })).cpu, "x86-64-v2");
+    }
+
+    #[test]
+    fn a_count_that_covers_an_all_sata_template_also_covers_the_cloud_init_disk() {
+        assert_eq!(clone(json!({ "name": "web", "sata_disks": 1 })).bus(1), crate::DiskBus::Sata);
+    }
+
+    #[test]
+    fn an_empty_list_is_sent_only_to_override_the_template() {
+        let vm = json!({ "name": "web", "boot_order": [], "buses": [] });
+        let mut image = windows_template();
+        assert_eq!(sent(vm.clone(), &image), json!({ "name": "web", "boot_order": [] }));
+
+        image.template.as_mut().unwrap().boot_order.clear();
+        assert_eq!(sent(vm, &image), json!({ "name": "web" }));
+    }
+
+    #[test]
+    fn a_bios_is_requested_without_secure_boot() {
+        for firmware in ["bios", "seabios"] {
+            let settings = sent(json!({ "name": "web", "firmware": firmware }), &windows_template());
+            assert_eq!(settings, json!({ "name": "web", "firmware": "seabios", "secure_boot": false }));
         }
     }
 }

@@ -153,7 +153,7 @@ pub use vm_limits::VmLimits;
 pub use vm_setting_values::{CreateNic, DiskBus, Firmware, GuestWatchdogAction, NicModel, VmPlacementPriority};
 pub use vm_settings::{
     CreateVm, INSTALL_MEMORY_MIB_DEFAULT, MEMORY_MIB_DEFAULT, PartialVm, SetVm, VCPUS_DEFAULT, VmSettings,
-    WINDOWS_MEMORY_MIB_DEFAULT, WINDOWS_VCPUS_DEFAULT,
+    WINDOWS_MEMORY_MIB_DEFAULT, WINDOWS_VCPUS_DEFAULT, unless_default,
 };
 pub use volume::{
     AddReplica, AttachVolume, ComparedView, CreateVolume, DeleteVolume, DifferingReplica, DiskView, GrowVolume,

@@ -12,7 +12,7 @@ use crate::{
     CreateNic, CreateVm, DiskBus, Firmware, GuestWatchdogAction, PartialVm, Protection, SetVmAffinity, VmLimits,
     VmPlacementPriority, VmSettings,
     size::{ByteSizeParseError, memory_mib, rate},
-    vm_settings::is_default,
+    vm_settings::{is_default, unless_default},
 };
 
 /// Largest file read, in bytes.
@@ -146,10 +146,6 @@ pub struct VmSpecFileAffinity {
     /// Always on the same node as these VMs.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub together_with: Vec<String>,
-}
-
-fn unless_default<T: Default + PartialEq>(value: T) -> Option<T> {
-    if is_default(&value) { None } else { Some(value) }
 }
 
 /// An empty list counts as omitted.

@@ -7,8 +7,9 @@
 //!   one CreateVm against another                 -> a change
 //! ```
 //!
-//! Each layer is a [`VmSettings`], in which everything is optional, and [`VmSettings::over`] is the only merge.
+//! Each layer is a [`VmSettings`], in which everything is optional, and [`VmSettings::over`] merges two of them.
 //! [`CreateVm`] is the result. Nothing here ends in `..`, so the compiler names each decision that a new setting needs.
+//! `apply --merge` merges the keys of a file instead, because there a key without a value returns to its default.
 //!
 //! The two cannot share a flattened struct: serde would then no longer list the valid fields for a misspelled one.
 
@@ -792,6 +793,12 @@ impl CreateVm {
 
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
+}
+
+/// Treats a default value, such as an empty list, as omitted.
+#[must_use]
+pub fn unless_default<T: Default + PartialEq>(value: T) -> Option<T> {
+    if is_default(&value) { None } else { Some(value) }
 }
 
 fn yes() -> bool {

@@ -35,7 +35,7 @@ impl VmResource {
     }
 
     pub(crate) fn to_clone(&self, mut vm: PartialVm, image: &ImageView) -> VmFromImage {
-        vm.insist_on_bios();
+        vm.adapt_to_older_daemons(image);
         let cloud_init = match &self.cloud_init {
             _ if self.no_cloud_init => None,
             Some(settings) => Some(settings.clone()),
@@ -103,6 +103,11 @@ impl VmResource {
         }
         if self.implies_uefi() {
             vm.firmware = Firmware::Uefi;
+        }
+        // A `windows` that the file does not declare, such as a template's, must not turn a declared BIOS into UEFI.
+        let declares_bios = self.settings.firmware == Some(Firmware::Bios) && self.settings.windows != Some(true);
+        if declares_bios && vm.windows && current.firmware() == Firmware::Bios {
+            vm.firmware = Firmware::SeaBios;
         }
         Ok(vm)
     }
@@ -193,7 +198,11 @@ fn spare_older_clone(declared: &mut VmSettings, template: &CreateVm, current: &C
     let sata_disks = declared.sata_disks.max(inherited.sata_disks);
     let buses = if declares_buses { declared.buses.clone() } else { inherited.buses };
     let older = current.clone().with_changes(VmSettings { sata_disks, buses: buses.clone(), ..VmSettings::default() });
-    if (0..current.volumes.len()).all(|position| older.bus(position) == current.bus(position)) {
+    // Disks may have been hotplugged since, so only the template's own count. With `buses`, however, the two rules
+    // differ only in the disks after the listed ones.
+    let disk_count = current.volumes.len();
+    let compared = if declared.buses.is_some() { disk_count } else { disk_count.min(template.volumes.len()) };
+    if (0..compared).all(|position| older.bus(position) == current.bus(position)) {
         declared.sata_disks = sata_disks;
         declared.buses = buses;
     }
@@ -219,6 +228,7 @@ fn resolve(mut vm: CreateVm, current: &CreateVm) -> CreateVm {
 
 #[cfg(test)]
 mod tests {
+    use pollux_api::DiskBus;
     use serde_json::json;
 
     use super::*;
@@ -242,13 +252,17 @@ mod tests {
         template().template.unwrap().with_changes(serde_json::from_value(changes).unwrap())
     }
 
+    /// The definition that `file` gives the clone `current`, if it manages `only` these keys.
+    fn definition(file: &str, only: Option<BTreeSet<String>>, current: &CreateVm) -> CreateVm {
+        let settings = VmSpecFile::parse(file).unwrap();
+        let resource = VmResource { settings, only, from: Some("golden".into()), ..VmResource::default() };
+        let images = BTreeMap::from([("golden".to_owned(), template())]);
+        resource.wanted(&Site::default(), &images, current).unwrap()
+    }
+
     /// The settings that a complete `file` changes in the clone `current`.
     fn planned(file: &str, current: &CreateVm) -> Value {
-        let settings = VmSpecFile::parse(file).unwrap();
-        let resource = VmResource { settings, from: Some("golden".into()), ..VmResource::default() };
-        let images = BTreeMap::from([("golden".to_owned(), template())]);
-
-        let mut wanted = resource.wanted(&Site::default(), &images, current).unwrap();
+        let mut wanted = definition(file, None, current);
         wanted.set_buses(vec![wanted.bus(0)]);
         json!(current.changes_to(&wanted))
     }
@@ -273,5 +287,27 @@ mod tests {
         assert_eq!(planned("watchdog = 'none'", &existing(json!({}))), json!({ "watchdog": "none" }));
         let older = existing(json!({ "watchdog": "none" }));
         assert_eq!(planned("watchdog = 'restart'", &older), json!({ "watchdog": "restart" }));
+    }
+
+    #[test]
+    fn a_merge_keeps_the_declared_bios_of_a_windows_clone() {
+        let current = existing(json!({ "firmware": "seabios" }));
+        let keys = BTreeSet::from(["firmware".to_owned(), "windows".to_owned()]);
+        let only_firmware = BTreeSet::from(["firmware".to_owned()]);
+
+        assert_eq!(definition("firmware = 'bios'", Some(only_firmware), &current), current);
+        assert_eq!(definition("firmware = 'bios'\nwindows = true", Some(keys), &current).firmware(), Firmware::Uefi);
+    }
+
+    #[test]
+    fn an_older_clone_keeps_its_sata_boot_disk_after_a_hotplug() {
+        let older = existing(json!({ "volumes": ["root", "hotplugged"] }));
+        assert_eq!(definition("sata-disks = 0", None, &older).bus(0), DiskBus::Sata);
+    }
+
+    #[test]
+    fn a_new_clone_with_declared_buses_keeps_its_virtio_cloud_init_disk() {
+        let current = existing(json!({ "volumes": ["root", "seed"], "sata_disks": 0 }));
+        assert_eq!(definition("buses = ['virtio']", None, &current).bus(1), DiskBus::Virtio);
     }
 }

@@ -6,13 +6,15 @@ use std::{
 };
 
 use clap::Args;
-use pollux_api::{CreateVm, Firmware, PartialVm, PlanVm, SetVmAffinity, VmSettings, VmView, vm_file::VmSpecFile};
+use pollux_api::{
+    CreateVm, Firmware, PartialVm, PlanVm, SetVmAffinity, VmSettings, VmView, unless_default, vm_file::VmSpecFile,
+};
 
 use super::{
     affinity::AffinityArgs,
     from_image::{VmFromImageArgs, suggest_name},
     installer::IsoInstallPlan,
-    setting_args::{VmSettingArgs, non_empty},
+    setting_args::VmSettingArgs,
     spec_file, view, wait,
 };
 use crate::{
@@ -81,9 +83,15 @@ pub(crate) struct CreateVmArgs {
     /// Only boot signed loaders. Implies --firmware uefi.
     #[arg(long)]
     secure_boot: bool,
+    /// Disable Secure Boot, even with --windows or a template that has it.
+    #[arg(long, conflicts_with = "secure_boot")]
+    no_secure_boot: bool,
     /// Add a TPM 2.0.
     #[arg(long)]
     tpm: bool,
+    /// Omit the TPM, even with --windows or a template that has one.
+    #[arg(long, conflicts_with = "tpm")]
+    no_tpm: bool,
     /// Windows preset: UEFI, Secure Boot, a TPM, a screen, a clock in local time, and Hyper-V enlightenments under KVM.
     #[arg(long)]
     windows: bool,
@@ -251,17 +259,16 @@ fn request(flags: CreateVmArgs, file: VmSpecFile, here: &Path) -> Result<Partial
             .hint("add `name = \"...\"` to it, or put the name after `create`"));
     }
 
-    let placement = SetVmAffinity::from(flags.place);
     let from_flags = VmSettings {
         name: flags.name,
         screen: flags.screen.then_some(true),
-        secure_boot: flags.secure_boot.then_some(true),
-        tpm: flags.tpm.then_some(true),
+        secure_boot: if flags.no_secure_boot { Some(false) } else { flags.secure_boot.then_some(true) },
+        tpm: if flags.no_tpm { Some(false) } else { flags.tpm.then_some(true) },
         windows: flags.windows.then_some(true),
         hotplug: flags.no_hotplug.then_some(false),
         autostart: flags.no_autostart.then_some(false),
-        placement: if placement == SetVmAffinity::default() { None } else { Some(placement) },
-        tags: non_empty(flags.tags),
+        placement: unless_default(SetVmAffinity::from(flags.place)),
+        tags: unless_default(flags.tags),
         ..flags.settings.into_settings(here)?
     };
     let mtu = from_flags.mtu;
@@ -344,6 +351,12 @@ mod tests {
         let nics = json!([{ "bridge": "br0", "mtu": 9000 }]);
         let expected = json!({ "name": "web", "watchdog": "none", "nics": nics, "screen": false, "start": true });
         assert_eq!(json!(vm), expected);
+    }
+
+    #[test]
+    fn windows_can_do_without_a_tpm_and_secure_boot() {
+        let vm = create("--windows --no-tpm --no-secure-boot", "").unwrap();
+        assert_eq!((vm.firmware(), vm.has_tpm(), vm.has_secure_boot()), (Firmware::Uefi, false, false));
     }
 
     #[test]

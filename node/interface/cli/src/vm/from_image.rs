@@ -127,8 +127,8 @@ impl VmFromImageArgs {
         image: &str,
         mut vm: PartialVm,
     ) -> Result<VmFromImage, CliError> {
-        vm.insist_on_bios();
         let image = client.image(image).await?;
+        vm.adapt_to_older_daemons(&image);
         let is_cloud_image = image.kind == ImageKind::Disk && !self.no_cloud_init;
         let settings = self.cloud_init(is_cloud_image.then_some(Path::new(&image.name)))?;
         let is_wanted = !self.no_cloud_init && (image.expects_cloud_init() || settings != CloudInit::default());

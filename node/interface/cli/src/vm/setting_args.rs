@@ -8,6 +8,7 @@ use std::path::Path;
 use clap::{Args, ValueHint};
 use pollux_api::{
     CreateNic, Firmware, GuestWatchdogAction, Protection, VmPlacementPriority, VmSettings, size::memory_mib,
+    unless_default,
 };
 
 use super::{
@@ -125,9 +126,9 @@ impl VmSettingArgs {
             kernel: absolute(self.kernel, "--kernel")?,
             initrd: absolute(self.initrd, "--initrd")?,
             append: self.append,
-            nics: non_empty(self.nics),
+            nics: unless_default(self.nics),
             mtu: self.mtu,
-            volumes: non_empty(self.volumes),
+            volumes: unless_default(self.volumes),
             sata_disks: self.sata_disks,
             buses: self.disk_layout.buses(),
             boot_order: self.disk_layout.boot_order(),
@@ -156,11 +157,6 @@ impl VmSettingArgs {
             managed_by: None,
         })
     }
-}
-
-/// A repeatable flag that was not given leaves the list as it is.
-pub(super) fn non_empty<T>(values: Vec<T>) -> Option<Vec<T>> {
-    if values.is_empty() { None } else { Some(values) }
 }
 
 pub(super) fn yes_or_no(text: &str) -> Result<bool, CliError> {

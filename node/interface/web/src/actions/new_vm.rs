@@ -119,7 +119,7 @@ fn systems(default: &str) -> FormInputKind {
         windows.with_defaults(json!({ "vm.memory_mib": WINDOWS_MEMORY_MIB_DEFAULT >> 10 })),
         FormPreset::new(
             "Windows 10, or Server 2016 to 2022",
-            " --windows --tpm no --secure-boot no",
+            " --windows --no-tpm --no-secure-boot",
             json!({ "vm": { "windows": true, "tpm": false, "secure_boot": false } }),
         )
         .with_defaults(json!({ "vm.memory_mib": WINDOWS_MEMORY_MIB_DEFAULT >> 10 })),
