@@ -38,7 +38,7 @@ memory and connections are lost.";
 
 /// Arguments of `vm set`.
 #[derive(Debug, Default, Args)]
-#[command(mut_args(with_released_value_name))]
+#[command(mut_args(as_released))]
 pub(crate) struct SetVmArgs {
     #[command(flatten)]
     vms: VmSelector,
@@ -49,12 +49,13 @@ pub(crate) struct SetVmArgs {
 }
 
 /// `vm set` was released with other names for these values than `vm create`, and the names are promises.
-fn with_released_value_name(flag: Arg) -> Arg {
+fn as_released(flag: Arg) -> Arg {
     let name = match flag.get_id().as_str() {
         "memory" => "MEMORY",
         "vcpus" => "VCPUS",
         "kernel" | "initrd" => "FILE",
-        "append" => "WORDS",
+        // With hyphen values, `--append $EMPTY --dry-run` would change the VM.
+        "append" => return flag.value_name("WORDS").allow_hyphen_values(false),
         "nics" => "BRIDGE",
         "volumes" => "VOLUME",
         "firmware" => "KIND",
@@ -199,4 +200,17 @@ fn request(changes: VmSettingChangeArgs) -> Result<SetVm, CliError> {
         remove_tags: changes.remove_tag,
         ..shared
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use crate::Cli;
+
+    #[test]
+    fn append_does_not_take_the_next_flag_as_its_value() {
+        assert!(Cli::try_parse_from(["pollux", "vm", "set", "web", "--append", "quiet", "--dry-run"]).is_ok());
+        assert!(Cli::try_parse_from(["pollux", "vm", "set", "web", "--append", "--dry-run"]).is_err());
+    }
 }
