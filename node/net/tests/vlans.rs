@@ -178,7 +178,7 @@ impl BridgePortMonitor {
         };
         let mut notice = [0; 8192];
         std::iter::from_fn(|| rustix::io::read(&self.0, &mut notice).ok().map(|bytes| is_it(&notice[..bytes])))
-            .any(|it| it)
+            .any(|matches| matches)
     }
 }
 

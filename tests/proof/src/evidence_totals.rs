@@ -175,7 +175,8 @@ pub(crate) mod tests {
         let sum = &totals.by_kind[&Protocol];
         assert_eq!((sum.seeds, sum.total(), sum.seconds, sum.last.from), (300, 120, 360, 200));
         assert_eq!((sum.faults["crash"].lockstep, sum.milestones["rare-moment"]), (21, 6));
-        let commits: Vec<_> = totals.commits.iter().map(|it| (it.commit.len(), it.simulated, it.real)).collect();
+        let commits: Vec<_> =
+            totals.commits.iter().map(|tested| (tested.commit.len(), tested.simulated, tested.real)).collect();
         assert_eq!(commits, [(40, 80, 40), (4, 40, 0)]);
         assert_eq!((totals.faults(false, 5), totals.faults(true, 5)), ((120, 80), (40, 40)));
     }

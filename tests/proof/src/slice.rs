@@ -249,8 +249,8 @@ mod tests {
         assert_eq!(slice.verdict, ChaosVerdict::Fail);
         let total = |count: fn(&FaultHits) -> u64| slice.faults.values().map(count).sum::<u64>();
         // The last of four faults did not take effect.
-        assert_eq!((total(|it| it.faults), slice.broken.len()), (3, 1));
-        assert!(total(|it| it.lockstep) > 0 && total(|it| it.restart) > 0, "{:?}", slice.faults);
+        assert_eq!((total(|hits| hits.faults), slice.broken.len()), (3, 1));
+        assert!(total(|hits| hits.lockstep) > 0 && total(|hits| hits.restart) > 0, "{:?}", slice.faults);
         assert!(slice.broken[0].what.starts_with("db was down for 94 s"), "{:?}", slice.broken);
         assert!(slice.broken[0].replay.starts_with("deploy/chaos --seed 7 --for "), "{:?}", slice.broken);
         assert!(slice.broken[0].replay.ends_with(" --from 3"), "{:?}", slice.broken);

@@ -50,7 +50,7 @@ fn vm_log_lines_carry_name_generation_and_operation() {
     let decided = |phase: &str| {
         lines.iter().find(|line| {
             line["fields"]["message"] == "decided"
-                && line["fields"]["phase"].as_str().is_some_and(|it| it.starts_with(phase))
+                && line["fields"]["phase"].as_str().is_some_and(|logged| logged.starts_with(phase))
         })
     };
     let moving = decided("migrating from").unwrap();

@@ -58,11 +58,11 @@ fn fixed_seeds_break_no_rule_and_converge() {
 fn a_seed_gives_the_same_trace_every_time() {
     let settings = ProtocolSimSettings::default();
     for seed in [1, 77, 4_242] {
-        let first = run(seed, &settings).map_err(|it| it.what);
-        let second = run(seed, &settings).map_err(|it| it.what);
+        let first = run(seed, &settings).map_err(|failure| failure.what);
+        let second = run(seed, &settings).map_err(|failure| failure.what);
         assert_eq!(first, second);
     }
-    let hash = |seed| run(seed, &settings).map(|outcome| outcome.trace_hash).map_err(|it| it.what);
+    let hash = |seed| run(seed, &settings).map(|outcome| outcome.trace_hash).map_err(|failure| failure.what);
     assert_ne!(hash(1), hash(2));
 }
 

@@ -38,7 +38,9 @@ fn fixed_seeds_break_no_rule_and_converge() {
 
 #[test]
 fn a_seed_gives_the_same_trace_every_time() {
-    let hash = |seed| run(seed, &VolumeSimSettings::default()).map(|outcome| outcome.trace_hash).map_err(|it| it.what);
+    let hash = |seed| {
+        run(seed, &VolumeSimSettings::default()).map(|outcome| outcome.trace_hash).map_err(|failure| failure.what)
+    };
     assert_eq!(hash(77), hash(77));
     assert_ne!(hash(1), hash(2));
 }

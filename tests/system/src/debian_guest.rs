@@ -105,7 +105,7 @@ impl TestCluster {
     #[must_use]
     pub fn replica_file(&self, via: &str, name: &str, node: &str) -> PathBuf {
         let volume = self.volume(via, name);
-        let replica = volume.replicas.iter().find(|it| it.node == node);
+        let replica = volume.replicas.iter().find(|replica| replica.node == node);
         self.replica_data_path(&volume, replica.unwrap_or_else(|| panic!("{name} has no replica on {node}")))
     }
 }

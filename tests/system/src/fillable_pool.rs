@@ -142,7 +142,7 @@ impl FillableTestPool {
         let image = self.image.to_string_lossy();
         wait_for("the loop device to be gone", SETTLE, || {
             let devices = fs::read_dir("/sys/block").map_err(|error| error.to_string())?.flatten();
-            let files = devices.filter_map(|it| fs::read_to_string(it.path().join("loop/backing_file")).ok());
+            let files = devices.filter_map(|device| fs::read_to_string(device.path().join("loop/backing_file")).ok());
             files.filter(|file| file.contains(&*image)).map(Err).next().unwrap_or(Ok(()))
         });
     }

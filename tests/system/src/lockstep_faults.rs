@@ -183,7 +183,8 @@ impl LockstepFaultHarness {
     /// Waits until all nodes are healthy and the guest has a secondary.
     fn wait_protected(&self) -> Vm {
         self.cluster.wait_healthy();
-        let is_protected = |vm: &Vm| vm.secondary.as_ref().is_some_and(|it| it.protects) && vm.runtime == "running";
+        let is_protected =
+            |vm: &Vm| vm.secondary.as_ref().is_some_and(|secondary| secondary.protects) && vm.runtime == "running";
         self.cluster.wait_vm("n1", "the guest to be protected", is_protected)
     }
 

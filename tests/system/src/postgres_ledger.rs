@@ -128,7 +128,7 @@ impl PostgresLedgerEntries {
     pub fn compare(&self, found: &BTreeSet<i64>) -> Result<(), String> {
         let lost: Vec<_> = self.acknowledged.difference(found).collect();
         let phantom: Vec<_> =
-            found.iter().filter(|it| !self.acknowledged.contains(it) && !self.unknown.contains(it)).collect();
+            found.iter().filter(|row| !self.acknowledged.contains(row) && !self.unknown.contains(row)).collect();
         if self.acknowledged.is_empty() {
             return Err("nothing was acknowledged, so that nothing could be lost".to_owned());
         }

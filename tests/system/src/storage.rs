@@ -171,7 +171,7 @@ impl TestCluster {
         let wanted: BTreeSet<&str> = nodes.iter().copied().collect();
         wait_for(&format!("{name} in sync on {wanted:?}"), SETTLE, || {
             let seen: Volume = self.pollux(via, &["volume", "show", name]).try_json()?;
-            let lacks = |it: &Replica| it.in_sync && it.lacks_bytes.is_some_and(|bytes| bytes > 0);
+            let lacks = |replica: &Replica| replica.in_sync && replica.lacks_bytes.is_some_and(|bytes| bytes > 0);
             let is_in_sync = in_sync_nodes(&seen) == wanted && !seen.replicas.iter().any(lacks);
             if is_in_sync { Ok(()) } else { Err(format!("{seen:?}")) }
         });

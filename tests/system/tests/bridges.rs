@@ -30,7 +30,7 @@ fn migrated_guest_is_reachable_or_migration_is_refused() {
     }
     let why: Why = cluster.run("n2", "vm why web").json();
     let reported = why.nodes.iter().find(|node| node.node == "n3").and_then(|node| node.obstacles.first());
-    assert!(reported.is_some_and(|it| it.about == "network" && it.what.contains("lan0")), "{why:?}");
+    assert!(reported.is_some_and(|obstacle| obstacle.about == "network" && obstacle.what.contains("lan0")), "{why:?}");
     assert!(cluster.operations("n1").is_empty(), "nothing was started");
 
     // A bridge with STP. The migration waits for the port, so the guest is reachable on arrival.

@@ -229,8 +229,9 @@ fn debian_pauses_on_full_pool_without_io_errors() {
     there.fill();
     wait_for("the replica to be left behind, and why", SETTLE, || {
         let volume = cluster.volume("n1", "data");
-        let full =
-            |it: &Replica| it.node == "n2" && it.why.as_deref().is_some_and(|why| why.contains("the pool is full"));
+        let full = |replica: &Replica| {
+            replica.node == "n2" && replica.why.as_deref().is_some_and(|why| why.contains("the pool is full"))
+        };
         let left = in_sync_nodes(&volume) == ["n1"].into() && volume.replicas.iter().any(full);
         if left { Ok(()) } else { Err(format!("{volume:?}")) }
     });
@@ -244,7 +245,8 @@ fn debian_pauses_on_full_pool_without_io_errors() {
         let why = vm.trouble.as_deref().is_some_and(|why| why.contains("volume data: the pool is full"));
         vm.runtime == "paused" && vm.phase == "running" && why
     });
-    let named = |it: &Problem| it.what.contains("VM web is paused") && it.what.contains("the pool is full");
+    let named =
+        |problem: &Problem| problem.what.contains("VM web is paused") && problem.what.contains("the pool is full");
     wait_until("the cluster to say so", || cluster.status("n2").problems, |problems| problems.iter().any(named));
     let since = Instant::now();
     let before = ledger.acknowledged();

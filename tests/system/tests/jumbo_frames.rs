@@ -39,7 +39,7 @@ fn jumbo_frames_survive_migration_and_restrict_placement() {
     cluster.run("n1", "vm migrate web --to n3").assert_refused(exit::CONFLICT, &["br0", "1500", "9000"]);
     let why: Why = cluster.run("n2", "vm why web").json();
     let blockers: Vec<_> =
-        why.nodes.iter().map(|node| (node.fits, node.obstacles.first().map(|it| &*it.about))).collect();
+        why.nodes.iter().map(|node| (node.fits, node.obstacles.first().map(|obstacle| &*obstacle.about))).collect();
     assert_eq!(blockers, [(true, None), (true, None), (false, Some("mtu"))], "{:?}", why.nodes);
     assert!(cluster.operations("n1").is_empty(), "nothing was started");
 

@@ -88,7 +88,7 @@ fn generation_id_changes_with_a_rollback_and_never_in_a_failover() {
     let guest = cluster.create_vm("web", "n1", ADDRESS, &["--volume", "data"]);
     let in_qemu = |node| {
         let arguments = fs::read_to_string(format!("/proc/{}/cmdline", cluster.qemu_pid(node))).unwrap();
-        arguments.split('\0').find_map(|it| it.strip_prefix("vmgenid,guid=")).unwrap().to_owned()
+        arguments.split('\0').find_map(|argument| argument.strip_prefix("vmgenid,guid=")).unwrap().to_owned()
     };
     let boot = guest.boot_id();
     let first = in_qemu("n1");
@@ -135,7 +135,7 @@ pub(crate) fn grow_migrate_and_fail_over() {
     let boot = guest.boot_id();
     let grow = |vcpus: usize, memory_mib: usize, fill_mib: u32| {
         let _: Value = pollux(&format!("vm grow web --vcpus {vcpus} --memory {memory_mib}M")).json();
-        let online = "for it in /sys/devices/system/*/*/online; do echo 1 > $it; done 2> /dev/null";
+        let online = "for file in /sys/devices/system/*/*/online; do echo 1 > $file; done 2> /dev/null";
         let size =
             || guest.shell(&format!("{online}; nproc; awk '/MemTotal/ {{ print int($2 / 1024) }}' /proc/meminfo"));
         wait_until("the guest to bring them online", size, |size| {

@@ -25,8 +25,8 @@ fn lockstep_guest_survives_repeated_host_failures() {
     cluster.kill(&former);
     let mut secondary = wait_for("another secondary", SETTLE, || {
         let vm = cluster.vm(&owner, "web");
-        let other = vm.secondary.as_ref().filter(|it| it.protects && it.node != former);
-        other.map(|it| it.node.clone()).ok_or_else(|| format!("{vm:?}"))
+        let other = vm.secondary.as_ref().filter(|secondary| secondary.protects && secondary.node != former);
+        other.map(|secondary| secondary.node.clone()).ok_or_else(|| format!("{vm:?}"))
     });
     assert_eq!(cluster.wait_running_on(&owner).owner(), owner);
     cluster.start_node(&former);
@@ -77,7 +77,9 @@ fn isolated_primary_is_fenced_and_secondary_takes_over() {
     let (owner, secondary) = cluster.enable_lockstep("n2");
     let monitor = cluster.monitor(&guest);
     monitor.wait_first_acks();
-    let lost = || cluster.vm("n1", "web").secondary.and_then(|it| it.cost).map_or(0, |cost| cost.epochs_per_10_s);
+    let lost = || {
+        cluster.vm("n1", "web").secondary.and_then(|secondary| secondary.cost).map_or(0, |cost| cost.epochs_per_10_s)
+    };
     wait_true("many checkpoint pauses", || lost() > 20);
     wait_for("its clock to lose nothing in lockstep", SETTLE, || check_clock_drift(&guest, lag));
 
@@ -107,15 +109,19 @@ fn disk_matches_memory_after_failover() {
     let to = format!("{secondary}:other");
     let _ = cluster.pollux(&owner, &["volume", "move", "data", "--from", &from, "--to", &to]).code(0);
     let vm = cluster.vm(&owner, "web");
-    assert!(vm.secondary.is_some_and(|it| it.node == secondary && it.protects), "its copy stays where it is");
+    assert!(
+        vm.secondary.is_some_and(|current| current.node == secondary && current.protects),
+        "its copy stays where it is"
+    );
 
     // It gets another one beside that, and loses the older one right before its owner dies.
     let _ = cluster.pollux(&owner, &["volume", "replica", "add", "data", &from]).code(0);
     wait_for("both replicas there to be in sync", SETTLE, || {
         let volume: serde_json::Value = cluster.run(&owner, "volume show data").try_json()?;
         let replicas = volume["replicas"].as_array().map_or(&[][..], Vec::as_slice);
-        let is_in_sync =
-            |place: &String| replicas.iter().any(|it| it["place"] == place.as_str() && it["in_sync"] == true);
+        let is_in_sync = |place: &String| {
+            replicas.iter().any(|replica| replica["place"] == place.as_str() && replica["in_sync"] == true)
+        };
         if is_in_sync(&from) && is_in_sync(&to) { Ok(()) } else { Err(volume.to_string()) }
     });
 
@@ -158,7 +164,7 @@ fn lockstep_guest_migrates_and_fails_over_on_request() {
     let other = cluster.third_node(&owner, &secondary);
     let vm: Vm = cluster.pollux("n3", &["vm", "protect", "web", "lockstep", "--second-node", &other]).json();
     assert_eq!(vm.owner(), owner);
-    assert_eq!(vm.secondary.map(|it| (it.node, it.protects)), Some((other.clone(), true)));
+    assert_eq!(vm.secondary.map(|secondary| (secondary.node, secondary.protects)), Some((other.clone(), true)));
     let secondary = other;
 
     // To the very node that holds the copy.
@@ -172,7 +178,7 @@ fn lockstep_guest_migrates_and_fails_over_on_request() {
         let _ = cluster.pollux("n3", &[&["vm", "failover", "web"], how].concat()).code(0);
         let vm = cluster.vm("n3", "web");
         assert_ne!(vm.owner(), from, "after {before} and {after}");
-        assert!(vm.secondary.is_some_and(|it| it.protects), "the command has waited for it");
+        assert!(vm.secondary.is_some_and(|secondary| secondary.protects), "the command has waited for it");
         assert_eq!(guest.boot_id(), boot);
     }
 

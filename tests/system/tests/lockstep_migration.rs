@@ -26,7 +26,7 @@ fn unprotected_ms(cluster: &TestCluster, via: &str) -> u64 {
 /// The nodes of `web`, which has a secondary that protects it now.
 fn pair_nodes(cluster: &TestCluster, via: &str) -> (String, String) {
     let vm = cluster.vm(via, "web");
-    let secondary = vm.secondary.as_ref().filter(|it| it.protects).unwrap_or_else(|| panic!("{vm:?}"));
+    let secondary = vm.secondary.as_ref().filter(|secondary| secondary.protects).unwrap_or_else(|| panic!("{vm:?}"));
     (vm.owner().to_owned(), secondary.node.clone())
 }
 

@@ -61,7 +61,10 @@ fn create(cluster: &TestCluster, number: usize) {
 fn assert_keeps_guest(cluster: &TestCluster, guest: &TestGuestClient, boot: &str) {
     let leader = wait_until("another to lead", || cluster.leader("n2"), |leader| leader != "n1");
     let status = cluster.status("n2");
-    assert!(status.problems.iter().any(|it| it.what.contains("n1") && it.what.contains("its log")), "{status:?}");
+    assert!(
+        status.problems.iter().any(|problem| problem.what.contains("n1") && problem.what.contains("its log")),
+        "{status:?}"
+    );
     assert!(!status.healthy, "{status:?}");
 
     for asked in ["n2", leader.as_str()] {

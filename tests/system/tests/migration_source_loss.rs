@@ -32,8 +32,8 @@ fn long_target_keeps_replica_when_source_dies() {
     assert_eq!(ended.result, Some(OperationResult::Failed), "{ended:?}");
     let kept_replica = || {
         let volume = cluster.volume("n2", "data");
-        let replica = volume.replicas.iter().find(|it| it.node == "n3" && it.in_sync);
-        let kept = replica.map(|it| cluster.replica_data_path(&volume, it));
+        let replica = volume.replicas.iter().find(|replica| replica.node == "n3" && replica.in_sync);
+        let kept = replica.map(|replica| cluster.replica_data_path(&volume, replica));
         kept.filter(|data| data.exists()).ok_or_else(|| format!("{volume:?}"))
     };
     kept_replica().expect("what was copied is kept");

@@ -24,7 +24,8 @@ fn long_vm_migrates_with_volumes_live_warm_and_cold() {
 
     // Missing replicas are reported, and not copied if the user opts out.
     let preflight: Preflight = cluster.run("n2", "vm migrate web --to n3 --dry-run").json();
-    let disks: Vec<_> = preflight.targets[0].disks.iter().map(|it| (it.volume.as_str(), it.from.as_deref())).collect();
+    let disks: Vec<_> =
+        preflight.targets[0].disks.iter().map(|disk| (disk.volume.as_str(), disk.from.as_deref())).collect();
     assert_eq!(disks, [("data", Some("n1:fast")), ("logs", Some("n1:fast"))]);
     assert!(preflight.targets[0].disks[0].copy_bytes.is_some_and(|bytes| bytes >= 4096), "{preflight:?}");
     let refused = cluster.run("n2", "vm migrate web --to n3 --compute-only");
@@ -89,7 +90,8 @@ fn long_cancelled_migration_leaves_volume_on_source() {
         let begun: OperationResultJson = cluster.pollux("n1", &args).json();
         wait_for("the volume copy to start", SETTLE, || {
             let seen = cluster.operation("n1", &begun.operation);
-            let copies = seen.progress.as_ref().is_some_and(|it| it.phase == "mirroring" && it.sent_bytes > 0);
+            let copies =
+                seen.progress.as_ref().is_some_and(|progress| progress.phase == "mirroring" && progress.sent_bytes > 0);
             if seen.phase == "mirroring" && copies { Ok(()) } else { Err(format!("{seen:?}")) }
         });
         assert_eq!(cluster.vm("n3", "web").operation.as_deref(), Some(begun.operation.as_str()));

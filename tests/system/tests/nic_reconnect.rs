@@ -21,7 +21,7 @@ fn nic_reconnects_after_losing_tap_or_bridge() {
     wait_for("the problem to be reported", SETTLE, || {
         let vm: Vm = cluster.vm("n1", "web");
         let problems: Vec<Problem> = cluster.status("n1").problems;
-        let reported = vm.cut_off.as_deref().is_some_and(names) && problems.iter().any(|it| names(&it.what));
+        let reported = vm.cut_off.as_deref().is_some_and(names) && problems.iter().any(|problem| names(&problem.what));
         if reported && vm.runtime == "running" { Ok(()) } else { Err(format!("{vm:?} {problems:?}")) }
     });
     ip(&cluster, &["link", "set", "aside", "name", "br0"]);

@@ -21,7 +21,7 @@ fn guest_usage_is_attributed_to_its_host() {
             let all = ["cpu_percent", "memory_bytes", "wait_us", "received_bytes_per_s", "sent_bytes_per_s"];
             let written = vm["written_bytes_per_s"].as_u64().unwrap_or_default();
             // A busy host lets the guest fall behind.
-            let is_right = all.iter().all(|it| vm[it].as_f64() > Some(0.0))
+            let is_right = all.iter().all(|field| vm[field].as_f64() > Some(0.0))
                 && (u64::from(RATE) * 1024..u64::from(RATE) * 8192).contains(&written)
                 && nodes[owner]["written_bytes_per_s"] == written
                 && nodes[other]["written_bytes_per_s"] == 0;
@@ -33,7 +33,10 @@ fn guest_usage_is_attributed_to_its_host() {
     let (client, runtime) = cluster.api("n2");
     for hour in [runtime.block_on(client.vm_usage("web")).unwrap(), runtime.block_on(client.node_usage("n1")).unwrap()]
     {
-        assert!(hour.is_sorted_by_key(|it| it.at) && hour.iter().any(|it| it.written_bytes_per_s > 0), "{hour:?}");
+        assert!(
+            hour.is_sorted_by_key(|sample| sample.at) && hour.iter().any(|sample| sample.written_bytes_per_s > 0),
+            "{hour:?}"
+        );
     }
 
     cluster.migrate("n1", "n2");

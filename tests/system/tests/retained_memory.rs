@@ -98,7 +98,7 @@ fn large_initial_copy_is_abandoned_for_returning_node() {
     let copying = FailpointGuard::arm(&cluster, &owner, Failpoint::Trial);
     cluster.kill(&secondary);
     copying.wait_reached();
-    let copied_to = || cluster.vm(&owner, "web").secondary.map(|it| it.node);
+    let copied_to = || cluster.vm(&owner, "web").secondary.map(|secondary| secondary.node);
     assert_eq!(copied_to(), Some(third));
     cluster.start_node(&secondary);
     wait_until("the copy to go to the node that has returned", copied_to, |node| node.as_ref() == Some(&secondary));

@@ -124,7 +124,8 @@ fn iso_changes_in_lockstep_survive_failover() {
     let _ = types("cat /name");
     cluster.wait_console_output("n3", "web", "this is two");
     let volumes: Vec<Value> = cluster.run("n3", "volume list").json();
-    let users: Vec<String> = volumes.iter().map(|it| format!("{} {} {}", it["name"], it["vm"], it["disc"])).collect();
+    let users: Vec<String> =
+        volumes.iter().map(|volume| format!("{} {} {}", volume["name"], volume["vm"], volume["disc"])).collect();
     assert_eq!(users, [r#""three" null false"#, r#""two" "web" true"#, r#""web" "web" false"#]);
 }
 

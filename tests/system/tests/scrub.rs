@@ -36,7 +36,7 @@ fn long_scrub_reports_corruption_without_repairing() {
     let differs = wait_scrub(&cluster, "a scrub to find it", |compared| !compared.differs.is_empty()).differs;
     assert!(differs.len() == 1 && differs[0].place == "n2:fast", "{differs:?}");
     assert!(differs[0].bytes > 0 && differs[0].first <= CORRUPT_AT, "{differs:?}");
-    let named = |it: &Problem| it.what.contains("volume data") && it.what.contains("n2:fast");
+    let named = |problem: &Problem| problem.what.contains("volume data") && problem.what.contains("n2:fast");
     wait_until("the cluster to say so", || cluster.status("n3").problems, |problems| problems.iter().any(named));
 
     // Only an operator can order the repair.

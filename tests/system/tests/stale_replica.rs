@@ -29,7 +29,8 @@ fn operator_accepts_a_stale_replica() {
     cluster.pollux("n3", &accept).assert_refused(exit::CONFLICT, &["n1", "unresponsive"]);
     wait_for("the host to count as down", LOST_TIMEOUT, || {
         let problems = cluster.status("n3").problems;
-        let reported = problems.iter().any(|it| it.what.contains("node n1 is down") && it.what.contains("VM web"));
+        let reported =
+            problems.iter().any(|problem| problem.what.contains("node n1 is down") && problem.what.contains("VM web"));
         reported.then_some(()).ok_or_else(|| format!("{problems:?}"))
     });
     cluster.run("n3", "vm restart web").assert_refused(exit::CONFLICT, &["web", "n1, which is down"]);

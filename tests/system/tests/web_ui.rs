@@ -10,7 +10,9 @@ use pollux_system_tests::{
 use serde_json::{Value, json};
 
 /// The number of pixels on the guest's screen that are not black, as the browser has them.
-const LIT_PIXELS: &str = "((it) => it.getContext('2d').getImageData(0, 0, it.width || 1, it.height || 1).data.filter((byte, at) => at % 4 == 1 && byte).length)\
+const LIT_PIXELS: &str = "((canvas) => canvas.getContext('2d')\
+                   .getImageData(0, 0, canvas.width || 1, canvas.height || 1)\
+                   .data.filter((byte, at) => at % 4 == 1 && byte).length)\
                    (document.querySelector('.glass canvas'))";
 
 /// An ISO image on the user's machine.
@@ -118,7 +120,7 @@ fn browser_screen_survives_migration_and_failover() {
     cluster.kill("n2");
     browser.wait_for_text("No quorum: nothing can be changed.");
     browser.wait_for_text("old: n3 has no contact with a majority");
-    let disabled = browser.eval("[...document.querySelectorAll('.action > button')].map((it) => it.disabled)");
+    let disabled = browser.eval("[...document.querySelectorAll('.action > button')].map((button) => button.disabled)");
     assert_eq!(disabled, json!([true, true]));
     cluster.kill("n3");
     browser.wait_for_text("No news from n3");

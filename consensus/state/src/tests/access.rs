@@ -74,7 +74,7 @@ fn remote_user_changes_need_admin_and_are_attributed() {
 pub(super) fn scope(tags: &[&str], networks: &[&str]) -> AccessScope {
     AccessScope {
         tags: tags.iter().map(ToString::to_string).collect(),
-        networks: networks.iter().map(|it| it.parse().unwrap()).collect(),
+        networks: networks.iter().map(|network| network.parse().unwrap()).collect(),
     }
 }
 

@@ -144,7 +144,7 @@ fn last_failure_and_last_success_are_kept() {
         .backups
         .tasks
         .values()
-        .map(|it| (it.is_backup(), it.succeeded_at().is_some(), it.failure().is_some()))
+        .map(|task| (task.is_backup(), task.succeeded_at().is_some(), task.failure().is_some()))
         .collect();
     assert_eq!(
         kinds,

@@ -71,7 +71,7 @@ fn failed_migration_rolls_back_its_volume() {
         let (mut cluster, op) = mirroring();
         end(&mut cluster, op);
         let expected = "volume data stays in n1:fast; the replica in n3:fast was removed";
-        assert!(cluster.state.events.iter().any(|it| it.text == expected), "scenario {at}");
+        assert!(cluster.state.events.iter().any(|event| event.text == expected), "scenario {at}");
         assert!(!cluster.data().replicas.contains_key(&R3), "scenario {at}");
         assert_eq!((cluster.set().2, cluster.data().migration), (vec![R1, R2], None), "scenario {at}");
         assert!(!cluster.state.operations[&op].has_succeeded() && cluster.result(op).is_some(), "scenario {at}");
@@ -102,7 +102,8 @@ fn possibly_last_replica_is_never_removed() {
     // Declaring the host lost keeps both permanently.
     cluster.accept(N2, release_lost(1));
     assert_eq!((cluster.set().2, cluster.data().migration), (vec![R1, R3], None));
-    let kept = cluster.state.events.iter().filter(|it| it.text.contains("keeps its replicas in n3:fast and n1:fast"));
+    let kept =
+        cluster.state.events.iter().filter(|event| event.text.contains("keeps its replicas in n3:fast and n1:fast"));
     assert_eq!(kept.count(), 1);
 
     // The host is declared lost during the migration.

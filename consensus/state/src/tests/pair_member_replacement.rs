@@ -30,7 +30,7 @@ fn with_successor(command: Command) -> (ClusterStateFixture, OpId, OpId) {
 /// The nodes of the owner and of the secondary that protects.
 fn nodes(cluster: &ClusterStateFixture) -> (Option<NodeId>, Option<NodeId>) {
     let (owner, secondary) = cluster.web().owner_and_secondary();
-    (owner.map(|it| it.node), secondary.map(|it| it.node))
+    (owner.map(|owner| owner.node), secondary.map(|secondary| secondary.node))
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn cancelled_lockstep_migration_keeps_the_pair() {
     let (mut cluster, pair, op) = with_successor(begin_migration(2, N2));
     cluster.accept(N3, Command::Cancel { op });
     assert_eq!(cluster.result(op), Some(&OperationResult::Cancelled));
-    assert_eq!(cluster.web().pair.as_ref().map(|it| it.op), Some(pair));
+    assert_eq!(cluster.web().pair.as_ref().map(|pair| pair.op), Some(pair));
     cluster.refuse(N1, regroup(op, 2));
 }
 

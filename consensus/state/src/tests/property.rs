@@ -181,8 +181,9 @@ impl StateMachineProptestDriver {
         if (&twins, &self.twin) != (&applied, &self.state) {
             return Err("two copies of one log differ".to_string());
         }
-        invariant::check(&before, &self.state, &proposal, &applied.outcome).map_err(|it| it.to_string())?;
-        self.state.check().map_err(|it| it.to_string())?;
+        invariant::check(&before, &self.state, &proposal, &applied.outcome)
+            .map_err(|violation| violation.to_string())?;
+        self.state.check().map_err(|violation| violation.to_string())?;
         for vm in self.state.vms.values() {
             let Some(owner) = vm.phase.owner() else { continue };
             let first = *self.owners.entry((vm.id, vm.generation)).or_insert(owner);
@@ -237,11 +238,11 @@ impl StateMachineProptestDriver {
         let pool = PoolId(action.node);
         let odd = action.one_in(8);
         let known = self.state.volumes.values().next();
-        let volume = known.map_or(DATA, |it| it.id);
-        let version = known.map_or(0, |it| it.set_version).saturating_add_signed(action.skew);
-        let replicas = || known.into_iter().flat_map(|it| it.replicas.keys().copied());
-        let running = self.state.operations.values().find(|it| it.ended.is_none());
-        let op = running.map_or_else(|| self.some_operation(action), |it| it.id);
+        let volume = known.map_or(DATA, |volume| volume.id);
+        let version = known.map_or(0, |volume| volume.set_version).saturating_add_signed(action.skew);
+        let replicas = || known.into_iter().flat_map(|volume| volume.replicas.keys().copied());
+        let running = self.state.operations.values().find(|operation| operation.ended.is_none());
+        let op = running.map_or_else(|| self.some_operation(action), |operation| operation.id);
         let name = String::from(["ops", "chat"][usize::from(action.variant % 2)]);
         let mut by = node;
         let command: Command = match action.kind - HEALING_START {
@@ -255,9 +256,9 @@ impl StateMachineProptestDriver {
                     .into()
             }
             5 => {
-                by = known.and_then(|it| self.state.writer(it)).map_or(node, |writer| writer.node);
+                by = known.and_then(|volume| self.state.writer(volume)).map_or(node, |writer| writer.node);
                 let replicas = replicas().take(usize::from(action.variant % 3)).collect();
-                let generation = known.map(|it| it.generation).unwrap_or_default();
+                let generation = known.map(|volume| volume.generation).unwrap_or_default();
                 VolumeCommand::ReportMismatch { volume, generation, version, replicas }.into()
             }
             6 => {
@@ -464,25 +465,27 @@ impl StateMachineProptestDriver {
         let node = NodeId(action.node);
         let pool = PoolId(action.node);
         let pick = |of: Vec<ReplicaId>| of.get(usize::from(action.variant) % of.len().max(1)).copied();
-        let any = known.and_then(|it| pick(it.replicas.keys().copied().collect())).unwrap_or(ReplicaId(99));
-        let outside =
-            known.and_then(|it| pick(it.replicas.keys().copied().filter(|id| !it.in_sync.contains(id)).collect()));
+        let any = known.and_then(|volume| pick(volume.replicas.keys().copied().collect())).unwrap_or(ReplicaId(99));
+        let outside = known.and_then(|volume| {
+            pick(volume.replicas.keys().copied().filter(|id| !volume.in_sync.contains(id)).collect())
+        });
         let unmade =
-            known.and_then(|it| it.replicas.iter().find(|(_, replica)| !replica.is_created)).map(|(id, _)| *id);
+            known.and_then(|volume| volume.replicas.iter().find(|(_, replica)| !replica.is_created)).map(|(id, _)| *id);
         let replica = match action.kind {
             29..=31 => unmade.unwrap_or(any),
             28 | 33 | 34 | 37..=39 if action.kind > 34 || action.variant % 4 == 1 => outside.unwrap_or(any),
             _ => any,
         };
-        let expect = Generation(known.map_or(0, |it| it.generation.0).saturating_add_signed(action.generation));
-        let version = known.map_or(0, |it| it.set_version).saturating_add_signed(action.skew);
-        let op = known.and_then(|it| it.migration).map_or_else(|| self.some_operation(action), |moving| moving.op);
-        let user = known.and_then(|it| it.attached_vm).filter(|_| action.kind == 41);
+        let expect = Generation(known.map_or(0, |volume| volume.generation.0).saturating_add_signed(action.generation));
+        let version = known.map_or(0, |volume| volume.set_version).saturating_add_signed(action.skew);
+        let op =
+            known.and_then(|volume| volume.migration).map_or_else(|| self.some_operation(action), |moving| moving.op);
+        let user = known.and_then(|volume| volume.attached_vm).filter(|_| action.kind == 41);
         let vm = user.unwrap_or(VmId(1 + u64::from(action.variant % 3)));
-        let writer = known.and_then(|it| self.state.writer(it)).map(|writer| writer.node);
-        let holder = known.and_then(|it| it.hold).map(|held| held.owner.node);
+        let writer = known.and_then(|volume| self.state.writer(volume)).map(|writer| writer.node);
+        let holder = known.and_then(|volume| volume.hold).map(|held| held.owner.node);
         let entitled = match action.kind {
-            29..=32 => known.and_then(|it| self.state.node_of_replica(it, replica)),
+            29..=32 => known.and_then(|volume| self.state.node_of_replica(volume, replica)),
             35..=39 | 46 | 47 => writer,
             44 => holder,
             _ => None,
@@ -655,20 +658,21 @@ impl StateMachineProptestDriver {
 
     /// The volumes of `vm`, to whichever pool is on `to`.
     fn accompanying_volumes(&self, vm: VmId, to: NodeId, action: &RandomProposal) -> Vec<VolumeMigratingWithVm> {
-        let of_vm = self.state.volumes.values().filter(|it| it.attached_vm == Some(vm));
-        let one = |it: &Volume| {
-            let free = |pool: &&Pool| pool.node == to && it.replicas.values().all(|replica| replica.pool != pool.id);
+        let of_vm = self.state.volumes.values().filter(|volume| volume.attached_vm == Some(vm));
+        let one = |volume: &Volume| {
+            let free =
+                |pool: &&Pool| pool.node == to && volume.replicas.values().all(|replica| replica.pool != pool.id);
             let pool = self.state.pools.values().find(free)?.id;
-            let from = *it.replicas.keys().next()?;
-            let version = it.set_version.saturating_add_signed(action.skew);
-            Some(VolumeMigratingWithVm { volume: it.id, from, pool, version })
+            let from = *volume.replicas.keys().next()?;
+            let version = volume.set_version.saturating_add_signed(action.skew);
+            Some(VolumeMigratingWithVm { volume: volume.id, from, pool, version })
         };
         of_vm.filter_map(one).collect()
     }
 
     /// The next command of a storage migration in progress.
     fn advance_migration(&self, action: &RandomProposal) -> Option<(NodeId, Command)> {
-        let volume = self.state.volumes.values().find(|it| it.migration.is_some())?;
+        let volume = self.state.volumes.values().find(|volume| volume.migration.is_some())?;
         let id = volume.id;
         let moving = volume.migration?;
         let generation = volume.generation;
@@ -741,19 +745,22 @@ impl StateMachineProptestDriver {
             return Some((by, Command::AdoptPool { pool: elsewhere.id, path: format!("/srv/of-{}", elsewhere.id) }));
         }
         // One that has fallen behind, mostly.
-        let behind = self.state.volumes.values().find_map(|it| {
-            let left = it.replicas.iter().find(|(id, replica)| !it.in_sync.contains(id) && !replica.is_filling)?;
-            Some((it, *left.0))
+        let behind = self.state.volumes.values().find_map(|volume| {
+            let left =
+                volume.replicas.iter().find(|(id, replica)| !volume.in_sync.contains(id) && !replica.is_filling)?;
+            Some((volume, *left.0))
         });
-        if let Some((it, replica)) = behind.filter(|_| action.one_in(3)) {
-            let volume = it.id;
-            let expect = it.generation;
-            let version = it.set_version;
+        if let Some((lagging, replica)) = behind.filter(|_| action.one_in(3)) {
+            let volume = lagging.id;
+            let expect = lagging.generation;
+            let version = lagging.set_version;
             let operator = "ada".into();
             return Some((by, VolumeCommand::ForceStaleReplica { volume, replica, expect, version, operator }.into()));
         }
-        let Some((snapshot, it)) = self.state.volumes.values().find_map(|it| Some((it, it.snapshot.as_ref()?))) else {
-            let volume = self.state.volumes.values().find(|it| it.pending_replicas().next().is_none())?;
+        let Some((snapshot, details)) =
+            self.state.volumes.values().find_map(|volume| Some((volume, volume.snapshot.as_ref()?)))
+        else {
+            let volume = self.state.volumes.values().find(|volume| volume.pending_replicas().next().is_none())?;
             let id = volume.id;
             let expect = volume.generation;
             let Some(writer) = self.state.writer(volume) else {
@@ -772,7 +779,7 @@ impl StateMachineProptestDriver {
             return Some((node, VolumeCommand::ReplicaMade { volume, replica }.into()));
         }
         let command = match action.variant % 4 {
-            _ if !it.is_finished && !odd => {
+            _ if !details.is_finished && !odd => {
                 VolumeCommand::FinishSnapshot { volume, created_replicas: snapshot.in_sync.clone() }.into()
             }
             0 => {
@@ -781,7 +788,7 @@ impl StateMachineProptestDriver {
                 VolumeCommand::CloneVolume { volume, name, sources }.into()
             }
             _ => {
-                let of = self.state.volumes.get(&it.source_volume)?;
+                let of = self.state.volumes.get(&details.source_volume)?;
                 let expect = of.generation;
                 let sources = snapshot.in_sync.clone();
                 let back = VolumeRollback { volume: of.id, expect, version: of.set_version, snapshot: volume, sources };
@@ -855,8 +862,8 @@ fn drive(rules: &ApplySafetyChecks, actions: &[RandomProposal], tally: &RefCell<
         let command = &drive.past.last().expect("just proposed").command;
         tally.borrow_mut().insert((kind(command), !matches!(outcome, ApplyOutcome::Refused(_))));
     }
-    let bytes =
-        cbor_record::encode(&drive.state, EncodedSizeLimit::State).map_err(|it| TestCaseError::fail(it.to_string()))?;
+    let bytes = cbor_record::encode(&drive.state, EncodedSizeLimit::State)
+        .map_err(|error| TestCaseError::fail(error.to_string()))?;
     let decoded = cbor_record::decode::<ClusterState>(&bytes, EncodedSizeLimit::State);
     prop_assert_eq!(decoded, Ok(drive.state), "it survives a snapshot");
     Ok(())
@@ -912,7 +919,7 @@ fn every_command_is_both_accepted_and_refused() {
         .map(|proposal| kind(&proposal.command))
         .flat_map(|kind| [(kind.clone(), true), (kind, false)])
         // The cluster is already bootstrapped, and a member's daemon may always start.
-        .filter(|it| !["Found", "StartIncarnation"].contains(&it.0.as_str()) && !tally.contains(it))
+        .filter(|case| !["Bootstrap", "StartIncarnation"].contains(&case.0.as_str()) && !tally.contains(case))
         .collect();
     assert!(missing.is_empty(), "never tried: {missing:?}");
 }

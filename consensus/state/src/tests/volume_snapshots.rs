@@ -127,8 +127,12 @@ fn rollback_needs_a_source_and_keeps_replica_count() {
     cluster.refuse_with(N1, rollback(&cluster, &[R3]), "copied now");
 
     cluster.accept(N1, rollback(&cluster, &[R3, ReplicaId(4)]));
-    let replicas: Vec<_> =
-        cluster.data().replicas.values().map(|it| (it.pool, it.cloned_from, it.is_filling)).collect();
+    let replicas: Vec<_> = cluster
+        .data()
+        .replicas
+        .values()
+        .map(|replica| (replica.pool, replica.cloned_from, replica.is_filling))
+        .collect();
     assert_eq!(replicas, [(P2, Some(ReplicaId(4)), false), (P1, None, true)], "n1's replica is resynced");
     assert_eq!(cluster.data().in_sync.len(), 1);
 }

@@ -212,7 +212,7 @@ fn qemu_exit_waits_for_pairing_result() {
     let pending = rig.send(VmEvent::PairCopied);
     assert_eq!(rig.send(qemu_killed()), [VmEffect::CloseGate], "the log must not call it stopped yet");
     let fx = rig.reply(&pending, owned(6));
-    assert!(fx.iter().any(|it| matches!(it, VmEffect::HandOff { .. })), "{fx:?}");
+    assert!(fx.iter().any(|effect| matches!(effect, VmEffect::HandOff { .. })), "{fx:?}");
 
     let mut rig = copying();
     let pending = rig.send(VmEvent::PairCopied);

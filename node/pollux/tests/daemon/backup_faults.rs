@@ -9,8 +9,10 @@ use std::{
 use crate::harness::{TestCluster, wait_until};
 
 fn largest_pack(vault: &Path) -> PathBuf {
-    let packs = fs::read_dir(vault.join("data")).unwrap().flat_map(|it| fs::read_dir(it.unwrap().path()).unwrap());
-    packs.map(|it| it.unwrap().path()).max_by_key(|path| fs::metadata(path).unwrap().len()).unwrap()
+    let packs = fs::read_dir(vault.join("data"))
+        .unwrap()
+        .flat_map(|directory| fs::read_dir(directory.unwrap().path()).unwrap());
+    packs.map(|pack| pack.unwrap().path()).max_by_key(|path| fs::metadata(path).unwrap().len()).unwrap()
 }
 
 #[test]

@@ -22,9 +22,10 @@ fn job_runs_under_a_new_leader_with_the_key_from_another_host() {
 
     let list = || cluster.run_on("n3", "backup list db -o json");
     let backups =
-        wait_until("a backup", list, |it| it.code == 0 && it.json::<Value>()[0]["job"] == "often").json::<Value>();
+        wait_until("a backup", list, |output| output.code == 0 && output.json::<Value>()[0]["job"] == "often")
+            .json::<Value>();
     let periods: BTreeSet<_> =
-        backups.as_array().unwrap().iter().map(|it| it["time"].as_u64().unwrap() / 10_000).collect();
+        backups.as_array().unwrap().iter().map(|backup| backup["time"].as_u64().unwrap() / 10_000).collect();
     assert_eq!(periods.len(), backups.as_array().unwrap().len(), "{backups}");
 }
 
@@ -40,7 +41,7 @@ fn failure_is_reported_and_only_a_success_expires_backups() {
         cluster.wait_json("backup job list", |jobs| jobs[0]["pending"] == 0)[0].clone()
     };
     let ids = || -> Vec<Value> {
-        cluster.json("backup list web").as_array().unwrap().iter().map(|it| it["id"].clone()).collect()
+        cluster.json("backup list web").as_array().unwrap().iter().map(|backup| backup["id"].clone()).collect()
     };
     run();
     run();

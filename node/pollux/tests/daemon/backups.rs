@@ -51,7 +51,12 @@ impl TestCluster {
 
     pub(crate) fn problem_codes(&self) -> Vec<String> {
         let status: Value = self.run("cluster status -o json").json();
-        status["problems"].as_array().unwrap().iter().map(|it| it["code"].as_str().unwrap().to_owned()).collect()
+        status["problems"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|problem| problem["code"].as_str().unwrap().to_owned())
+            .collect()
     }
 
     /// The file of the only replica of a volume, in the pool `n1:fast`.

@@ -15,7 +15,8 @@ fn balancing_restores_affinity_rules_to_the_end() {
     confine_to("n2");
     cluster.run("cluster set --balance auto").success();
     cluster.wait_json("vm list", |vms| are_on(vms, "n2"));
-    let ended = |all: &serde_json::Value| all.as_array().unwrap().iter().all(|it| it["result"] == "succeeded");
+    let ended =
+        |all: &serde_json::Value| all.as_array().unwrap().iter().all(|operation| operation["result"] == "succeeded");
     cluster.wait_json("op list", ended);
     assert!(cluster.run("vm why d").success().out.contains("automatic, because"));
 

@@ -141,13 +141,13 @@ impl GuestLauncher for FakeHost {
 
     fn kept_guest(&self, vm: VmId) -> Option<KeptGuestInfo> {
         let left = self.hosts.state.borrow().kept_guest.clone()?;
-        let it = KeptGuestInfo {
+        let kept_guest = KeptGuestInfo {
             generation: Generation(1),
             console: ConsoleLog::default(),
             held_console: Vec::new(),
             paused_at: None,
         };
-        (left == (self.node.clone(), vm)).then_some(it)
+        (left == (self.node.clone(), vm)).then_some(kept_guest)
     }
 
     async fn discard_kept_guest(&self, vm: VmId) {

@@ -66,7 +66,10 @@ fn fault_needs_permission_and_is_reported() {
     let report = problems(&cluster);
     assert!(report.contains("node n2 is slow to send due to an injected fault until "), "{report}");
     let all: Vec<Problem> = serde_json::from_str(&report).unwrap();
-    assert!(all.iter().any(|it| it.code == ProblemCode::FaultInjected && it.subjects.nodes == ["n2"]), "{report}");
+    assert!(
+        all.iter().any(|problem| problem.code == ProblemCode::FaultInjected && problem.subjects.nodes == ["n2"]),
+        "{report}"
+    );
     let why: Value = cluster.json("vm why web");
     assert!(why["troubles"].to_string().contains("which is slow to send due to an injected fault"), "{why}");
     let refused = inject(&cluster, &slow("n2")).unwrap_err();

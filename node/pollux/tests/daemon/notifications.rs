@@ -128,9 +128,9 @@ fn failures_are_reported_once_by_a_new_leader_and_without_a_quorum() {
         let messages = messages.lock();
         messages
             .iter()
-            .flat_map(|it| &it.items)
-            .filter(|it| it.problem.as_deref() == Some(key))
-            .map(|it| it.kind)
+            .flat_map(|message| &message.items)
+            .filter(|item| item.problem.as_deref() == Some(key))
+            .map(|item| item.kind)
             .collect()
     };
 

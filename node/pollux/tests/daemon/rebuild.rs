@@ -24,12 +24,14 @@ fn import(cluster: &TestCluster, name: &str, pools: &str) -> Vec<u8> {
 /// The nodes of a volume's replicas, if all of them are in sync.
 fn synced_nodes(volume: &Value) -> Option<Vec<&str>> {
     let replicas = volume["replicas"].as_array().unwrap().iter();
-    replicas.map(|it| it["node"].as_str().filter(|_| it["state"] == "insync")).collect()
+    replicas.map(|replica| replica["node"].as_str().filter(|_| replica["state"] == "insync")).collect()
 }
 
 fn wait_replicas(cluster: &TestCluster, on: &str, name: &str, nodes: &[&str]) {
     let show = || cluster.run_on(on, &format!("volume show {name} -o json"));
-    wait_until("the replicas", show, |it| it.code == 0 && synced_nodes(&it.json()).as_deref() == Some(nodes));
+    wait_until("the replicas", show, |output| {
+        output.code == 0 && synced_nodes(&output.json()).as_deref() == Some(nodes)
+    });
 }
 
 #[test]

@@ -291,8 +291,11 @@ fn operator_can_upload_but_not_use_host_paths() {
     assert!(fs::read(back).unwrap() == fs::read(disk).unwrap());
     assert_eq!(fs::read_dir(cluster.state_dir("n1").join("uploads")).unwrap().count(), 0);
     let events: Value = cluster.json("events");
-    let created =
-        events["events"].as_array().unwrap().iter().find(|it| it["text"].as_str().unwrap().contains("volume sent"));
+    let created = events["events"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|event| event["text"].as_str().unwrap().contains("volume sent"));
     assert_eq!(created.unwrap()["user"], "ops", "also for work that outlasts its request");
 }
 
@@ -444,7 +447,8 @@ fn web_ui_respects_roles_and_escapes_text() {
         all.split("data-request=\"").skip(1).map(|rest| rest.split('"').next().unwrap().to_owned()).collect::<Vec<_>>()
     });
     let [viewer, operator, admin] = offered;
-    let (for_operators, for_admins): (Vec<_>, Vec<_>) = admin.into_iter().partition(|it| least(it) < UserRole::Admin);
+    let (for_operators, for_admins): (Vec<_>, Vec<_>) =
+        admin.into_iter().partition(|request| least(request) < UserRole::Admin);
     assert!(viewer.is_empty() && for_operators.len() > 3 && for_admins.len() > 2, "{for_operators:?} {for_admins:?}");
     assert_eq!(operator, for_operators);
 }

@@ -135,9 +135,10 @@ fn interrupted_import_starts_over_or_is_cleaned_up() {
         });
         assert_eq!((ended.started, ended.error.is_none()), (job.started, keeps_image), "{ended:?}");
     }
-    let volumes: Vec<String> = cluster.block_on(client.volumes()).unwrap().into_iter().map(|it| it.name).collect();
+    let volumes: Vec<String> =
+        cluster.block_on(client.volumes()).unwrap().into_iter().map(|volume| volume.name).collect();
     assert_eq!(volumes, ["data", "web"]);
-    let vms: Vec<String> = cluster.block_on(client.vms()).unwrap().into_iter().map(|it| it.name).collect();
+    let vms: Vec<String> = cluster.block_on(client.vms()).unwrap().into_iter().map(|vm| vm.name).collect();
     assert_eq!(vms, ["web"]);
     let events = cluster.run("events").success();
     assert!(events.out.contains("n1 restarts the creation of VM web"), "{}", events.out);

@@ -88,7 +88,8 @@ fn witness_forwards_requests_and_hosts_nothing() {
         .failed(4, &["w3 is a witness"]);
 
     let why = cluster.json("vm why web");
-    let candidates: Vec<&str> = why["nodes"].as_array().unwrap().iter().filter_map(|it| it["node"].as_str()).collect();
+    let candidates: Vec<&str> =
+        why["nodes"].as_array().unwrap().iter().filter_map(|candidate| candidate["node"].as_str()).collect();
     assert_eq!(candidates, ["n1", "n2"]);
 }
 

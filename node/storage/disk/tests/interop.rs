@@ -130,8 +130,8 @@ fn qemu_reads_writes_zeroes_trims_and_flushes() {
             assert!(!output.contains("verification failed") && !output.to_lowercase().contains("error"), "{output}");
             let map = run_ok(&["qemu-img", "map", "--output=json", "-f", "raw", &uri]).await;
             let map: Value = serde_json::from_str(&map).unwrap();
-            let holes = map.as_array().unwrap().iter().filter(|it| it["data"] == false);
-            let holes: u64 = holes.map(|it| it["length"].as_u64().unwrap()).sum();
+            let holes = map.as_array().unwrap().iter().filter(|extent| extent["data"] == false);
+            let holes: u64 = holes.map(|hole| hole["length"].as_u64().unwrap()).sum();
             assert!(holes > 60 * MIB, "{map}");
         });
     }

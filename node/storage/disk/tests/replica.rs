@@ -376,7 +376,10 @@ fn pool_lists_replicas_and_usage() {
 
     let found = fixture.pool.list().unwrap();
 
-    assert_eq!(found.iter().map(|it| (it.name.as_str(), it.size)).collect::<Vec<_>>(), [("a", MIB), ("b", 2 * MIB)]);
+    assert_eq!(
+        found.iter().map(|replica| (replica.name.as_str(), replica.size)).collect::<Vec<_>>(),
+        [("a", MIB), ("b", 2 * MIB)]
+    );
     assert!(found[0].allocated >= MIB && found[1].allocated < MIB, "{found:?}");
     let usage = fixture.pool.usage().unwrap();
     assert!(usage.free > 0 && usage.free <= usage.capacity, "{usage:?}");

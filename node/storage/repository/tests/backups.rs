@@ -52,7 +52,7 @@ fn increment_stores_only_the_changes_and_leaves_its_base_intact() {
     assert_restores(&vault.repository, &full, &first);
     assert_restores(&vault.repository, &increment, &second);
     let listed = vault.repository.catalog().unwrap().backups;
-    assert_eq!(listed.iter().map(|it| &it.metadata).collect::<Vec<_>>(), [&full.metadata, &increment.metadata]);
+    assert_eq!(listed.iter().map(|backup| &backup.metadata).collect::<Vec<_>>(), [&full.metadata, &increment.metadata]);
 }
 
 #[test]

@@ -345,7 +345,8 @@ async fn unreachable_replica_is_evicted_then_resynced() {
     fixture.cut([]);
     poll_until(&mut volume, "R2 in the set again", || fixture.members() == [R1, R2].into()).await;
     write(&mut volume, 16 << 20, 3, 4096).await.unwrap();
-    let is_in_sync = || handle.status().borrow().replicas.iter().all(|it| it.healthy && it.missing_bytes == 0);
+    let is_in_sync =
+        || handle.status().borrow().replicas.iter().all(|replica| replica.healthy && replica.missing_bytes == 0);
     poll_until(&mut volume, "the status", is_in_sync).await;
     drop(volume);
     assert_eq!(fixture.bytes_of(R1), fixture.bytes_of(R2));
@@ -365,8 +366,8 @@ async fn replica_in_full_pool_backs_off_and_rejoins() {
     poll_for(&mut volume, Duration::from_secs(2)).await;
     let tries = fixture.opened(R2) - before;
     assert!((1..=6).contains(&tries), "it was tried {tries} times in two seconds");
-    let full = |it: &pollux_volume::ReplicaState| {
-        it.id == R2 && it.reachable && it.last_error.as_deref() == Some("the pool is full")
+    let full = |replica: &pollux_volume::ReplicaState| {
+        replica.id == R2 && replica.reachable && replica.last_error.as_deref() == Some("the pool is full")
     };
     poll_until(&mut volume, "R2 to be in reach, and full", || handle.status().borrow().replicas.iter().any(full)).await;
 
@@ -489,17 +490,20 @@ async fn handover_needs_no_resync_or_eviction() {
     fixture.inner.set.send_modify(|set| set.replicas.extend([R3]));
     poll_for(&mut volume, Duration::from_millis(20)).await;
     assert!(poll_while(&mut volume, handle.take_back()).await);
-    poll_until(&mut volume, "the third replica", || handle.status().borrow().replicas.iter().any(|it| it.id == R3))
-        .await;
+    poll_until(&mut volume, "the third replica", || {
+        handle.status().borrow().replicas.iter().any(|replica| replica.id == R3)
+    })
+    .await;
     fixture.inner.set.send_modify(|set| set.replicas.retain(|id| *id != R3));
-    poll_until(&mut volume, "the two", || !handle.status().borrow().replicas.iter().any(|it| it.id == R3)).await;
+    poll_until(&mut volume, "the two", || !handle.status().borrow().replicas.iter().any(|replica| replica.id == R3))
+        .await;
     write(&mut volume, 65_536, 2, 4096).await.unwrap();
     let handover = poll_while(&mut volume, handle.hand_over()).await.expect("it is in use");
 
     let (mut next, status) = fixture.start_after(Some(handover)).await.expect("it starts");
     assert_eq!(read(&mut next, 65_536, 4096).await, vec![2; 4096]);
     write(&mut next, 0, 3, 4096).await.unwrap();
-    assert!(status.status().borrow().replicas.iter().all(|it| it.healthy && it.missing_bytes == 0));
+    assert!(status.status().borrow().replicas.iter().all(|replica| replica.healthy && replica.missing_bytes == 0));
     assert!(fixture.inner.proposals.lock().unwrap().is_empty(), "no set change was proposed");
     drop((volume, next));
     assert_eq!(fixture.bytes_of(R1), fixture.bytes_of(R2));
@@ -552,7 +556,7 @@ async fn hand_back_without_writes_needs_no_resync() {
     drop(fixture.start_after(Some(handover.clone())).await.expect("the target can use it"));
     let (mut back, handle) = fixture.start_after(Some(handover)).await.expect("nobody wrote to it");
     write(&mut back, 0, 2, 4096).await.unwrap();
-    assert!(handle.status().borrow().replicas.iter().all(|it| it.healthy && it.missing_bytes == 0));
+    assert!(handle.status().borrow().replicas.iter().all(|replica| replica.healthy && replica.missing_bytes == 0));
     assert!(fixture.inner.proposals.lock().unwrap().is_empty(), "nobody had to leave the set");
 }
 
@@ -683,7 +687,8 @@ async fn replica_is_replaced_under_constant_io() {
     fixture.inner.set.send_modify(|set| set.retiring = [R1].into());
     busy(&mut volume, "R1 out of it", &|| fixture.members() == [R2].into()).await;
     fixture.inner.set.send_modify(|set| (set.replicas, set.retiring) = ([R2].into(), BTreeSet::new()));
-    busy(&mut volume, "R1 forgotten", &|| handle.status().borrow().replicas.iter().all(|it| it.id == R2)).await;
+    busy(&mut volume, "R1 forgotten", &|| handle.status().borrow().replicas.iter().all(|replica| replica.id == R2))
+        .await;
     assert_eq!(read(&mut volume, number % 64 * 65_536, 4096).await, vec![u8::try_from(number % 250).unwrap(); 4096]);
 }
 
@@ -728,7 +733,15 @@ async fn bandwidth_budget_limits_remote_resync_but_not_guest_io() {
     assert_eq!(fixture.members(), [R1].into());
     assert_eq!(fixture.inner.grant_requests.load(Ordering::Relaxed), 0, "nobody is there to copy to");
 
-    let missing = || handle.status().borrow().replicas.iter().find(|it| it.id == R2).map_or(0, |it| it.missing_bytes);
+    let missing = || {
+        handle
+            .status()
+            .borrow()
+            .replicas
+            .iter()
+            .find(|replica| replica.id == R2)
+            .map_or(0, |replica| replica.missing_bytes)
+    };
     fixture.inner.budget.send_replace(Some(2 << 20));
     fixture.cut([]);
     poll_until(&mut volume, "the budget to be used up", || *fixture.inner.budget.borrow() == Some(0)).await;

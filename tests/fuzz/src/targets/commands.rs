@@ -172,16 +172,21 @@ impl FuzzedProposalLog {
     /// Some of a VM's volumes, to pools of the node or of any.
     fn pick_volumes(&self, input: &mut Unstructured<'_>, vm: VmId, to: NodeId) -> Result<Vec<VolumeMigratingWithVm>> {
         let mut along = Vec::new();
-        for it in self.state.volumes.values().filter(|it| it.attached_vm == Some(vm)) {
+        for volume in self.state.volumes.values().filter(|volume| volume.attached_vm == Some(vm)) {
             let pools = self.state.pools.values().filter(|pool| pool.node == to).map(|pool| pool.id);
             let pools: Vec<_> = pools.collect();
-            let replicas: Vec<_> = it.replicas.keys().copied().collect();
+            let replicas: Vec<_> = volume.replicas.keys().copied().collect();
             if pools.is_empty() || input.ratio(1, 3)? {
                 continue;
             }
             let pool = *input.choose(&pools)?;
             let from = *input.choose(&replicas)?;
-            along.push(VolumeMigratingWithVm { volume: it.id, from, pool, version: off_by(input, it.set_version)? });
+            along.push(VolumeMigratingWithVm {
+                volume: volume.id,
+                from,
+                pool,
+                version: off_by(input, volume.set_version)?,
+            });
         }
         Ok(along)
     }

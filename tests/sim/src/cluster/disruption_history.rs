@@ -63,8 +63,9 @@ impl SimDisruptionHistory {
 
     /// The only disruption relevant to a VM that was active at or after `since`; `None` if there were several or none.
     pub(super) fn single(&self, vm: VmId, since: Duration) -> Option<(SimDisruptionKind, &[NodeId])> {
-        let mut all =
-            self.since(since).filter(|it| !matches!(it.kind, SimDisruptionKind::VmFailure(other) if other != vm));
+        let mut all = self
+            .since(since)
+            .filter(|disruption| !matches!(disruption.kind, SimDisruptionKind::VmFailure(other) if other != vm));
         let only = all.next().filter(|_| all.next().is_none())?;
         Some((only.kind, &only.nodes))
     }

@@ -54,7 +54,7 @@ impl ClusterSimFaultInjector {
 
     /// True if any active fault matches.
     pub(super) fn any(&self, predicate: impl Fn(SimFault) -> bool) -> bool {
-        self.active.iter().any(|it| predicate(it.fault))
+        self.active.iter().any(|active| predicate(active.fault))
     }
 
     /// Ends the faults that have expired.
@@ -62,7 +62,7 @@ impl ClusterSimFaultInjector {
         let now = world.now();
         let hosts = world.hosts.clone();
         let has_ended = |fault| matches!(fault, SimFault::Restart(node) if hosts[node].lock_daemon().is_none());
-        self.end_where(|it| it.until <= now || has_ended(it.fault), world);
+        self.end_where(|active| active.until <= now || has_ended(active.fault), world);
     }
 
     /// Ends all faults, except that clocks stay skewed and a dead host may stay dead.
@@ -74,7 +74,7 @@ impl ClusterSimFaultInjector {
             matches!(fault, SimFault::Clock(..)) || matches!(fault, SimFault::Die(node) if dead.contains(&node))
         };
         world.set_loss(0.0);
-        self.end_where(|it| !stays(it.fault), world);
+        self.end_where(|active| !stays(active.fault), world);
         // Those that turmoil broke by chance, too.
         world.repair_links();
     }
@@ -85,7 +85,7 @@ impl ClusterSimFaultInjector {
         }
         let (over, remaining): (Vec<_>, Vec<_>) = std::mem::take(&mut self.active).into_iter().partition(is_over);
         self.active = remaining;
-        over.into_iter().for_each(|it| self.end(&it, world));
+        over.into_iter().for_each(|active| self.end(&active, world));
     }
 
     /// Returns false if the fault's target does not exist.
@@ -278,13 +278,15 @@ impl ClusterSimFaultInjector {
 fn needs_operator(world: &SimCluster<'_>, host: usize) -> bool {
     let state = world.recorder.newest().state;
     let lost = world.hosts[host].id;
-    let is_lost = |vm: &&Vm| vm.protection != Protection::None && vm.phase.owner().is_some_and(|it| it.node == lost);
+    let is_lost =
+        |vm: &&Vm| vm.protection != Protection::None && vm.phase.owner().is_some_and(|owner| owner.node == lost);
     let comes_back = |vm: &Vm| {
         let secondary = vm.pair.as_ref().filter(|pair| pair.is_protecting).map(|pair| pair.secondary);
         // From that level on, a secondary can report that it lost its copy.
         vm.committed_to_lease
-            || secondary.is_some_and(|it| state.level >= FAILED_TAKEOVERS_SINCE || world.is_running_as(it))
+            || secondary.is_some_and(|daemon| state.level >= FAILED_TAKEOVERS_SINCE || world.is_running_as(daemon))
     };
-    let goes_with_it = |it: &Volume| !it.can_spare(|replica| state.node_of_replica(it, replica) == Some(lost));
+    let goes_with_it =
+        |volume: &Volume| !volume.can_spare(|replica| state.node_of_replica(volume, replica) == Some(lost));
     state.vms.values().filter(is_lost).any(|vm| !comes_back(vm)) || state.volumes.values().any(goes_with_it)
 }

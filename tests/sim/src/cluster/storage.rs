@@ -100,10 +100,10 @@ fn next_step(state: &ClusterState, node: NodeId) -> Option<Command> {
         return (!draining).then(|| Command::AddPool { name: "fast".into(), path: "/srv/fast".into() });
     };
     let is_empty = state.vms_blocking_drain(node).next().is_none();
-    let step = |it: &Volume| {
-        let volume = it.id;
-        let version = it.set_version;
-        match it
+    let step = |current: &Volume| {
+        let volume = current.id;
+        let version = current.set_version;
+        match current
             .replicas
             .iter()
             .find(|(_, replica)| replica.pool == pool)
@@ -112,7 +112,7 @@ fn next_step(state: &ClusterState, node: NodeId) -> Option<Command> {
             None => (!draining).then_some(VolumeCommand::AddReplica { volume, pool, version }),
             Some((replica, false)) => Some(VolumeCommand::ReplicaMade { volume, replica }),
             Some((replica, true)) => {
-                let removable = draining && is_empty && it.can_spare(|other| other == replica);
+                let removable = draining && is_empty && current.can_spare(|other| other == replica);
                 removable.then_some(VolumeCommand::RemoveReplica { volume, replica, version })
             }
         }

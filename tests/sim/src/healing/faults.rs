@@ -22,7 +22,7 @@ impl HealingWorld {
         let now = self.now;
         let until = now + 1_000 * self.rng.between(2, REBUILD_AFTER_MS / 500);
         let storm = self.hosts.len() / 3 + 1;
-        let dead = self.hosts.values().filter(|it| it.down.is_some_and(|(_, end)| end == u64::MAX));
+        let dead = self.hosts.values().filter(|host| host.down.is_some_and(|(_, end)| end == u64::MAX));
         let kinds = [HealingFaultKind::value_variants(), &[HealingFaultKind::Flap; 3]].concat();
         let kind = self.rng.pick(&kinds);
         let (victims, until) = match kind {
@@ -65,7 +65,7 @@ impl HealingWorld {
                 (Vec::new(), 0)
             }
             HealingFaultKind::Cancel => {
-                let Some(op) = self.state.rebuilds().next().map(|it| it.op) else { return Ok(()) };
+                let Some(op) = self.state.rebuilds().next().map(|rebuild| rebuild.op) else { return Ok(()) };
                 self.append(node, Command::Cancel { op })?;
                 (Vec::new(), 0)
             }

@@ -133,9 +133,9 @@ impl HealingWorld {
         if let ApplyOutcome::VolumeCreated(volume) =
             self.append(NodeId(1), Command::CreateVolume { name, size: size * GIB, pools })?
         {
-            for (replica, it) in self.state.volumes[&volume].replicas.clone() {
+            for (replica, record) in self.state.volumes[&volume].replicas.clone() {
                 self.stored.insert(replica, size);
-                self.append(NodeId(it.pool.0), VolumeCommand::ReplicaMade { volume, replica })?;
+                self.append(NodeId(record.pool.0), VolumeCommand::ReplicaMade { volume, replica })?;
             }
         }
         Ok(())
@@ -156,8 +156,9 @@ impl HealingWorld {
 
     /// The replicas on a node, each with its volume.
     pub(super) fn replicas_on(&self, node: NodeId) -> impl Iterator<Item = (&Volume, ReplicaId)> {
-        let all = self.state.volumes.values().flat_map(|volume| volume.replicas.iter().map(move |it| (volume, it)));
-        all.filter(move |(_, (_, it))| it.pool.0 == node.0).map(|(volume, (id, _))| (volume, *id))
+        let all =
+            self.state.volumes.values().flat_map(|volume| volume.replicas.iter().map(move |entry| (volume, entry)));
+        all.filter(move |(_, (_, replica))| replica.pool.0 == node.0).map(|(volume, (id, _))| (volume, *id))
     }
 
     pub(super) fn stored(&self, replica: ReplicaId) -> u64 {
@@ -195,8 +196,10 @@ impl HealingWorld {
         }
         let is_refused = |pool: &PoolId| self.has_pool_fault(NodeId(pool.0), HealingFaultKind::PoolRefuses);
         let is_futile = |step: &VolumeCommand| {
-            let aborted =
-                self.state.rebuilds().find(|it| matches!(step, VolumeCommand::AbortRebuild { op, .. } if *op == it.op));
+            let aborted = self
+                .state
+                .rebuilds()
+                .find(|rebuild| matches!(step, VolumeCommand::AbortRebuild { op, .. } if *op == rebuild.op));
             aborted.is_some_and(|rebuild| is_refused(&self.state.volumes[&rebuild.volume].replicas[&rebuild.to].pool))
                 || matches!(step, VolumeCommand::BeginRebuild { pool, .. } if is_refused(pool))
         };
@@ -271,7 +274,7 @@ impl HealingWorld {
         let generation = volume.generation;
         let version = volume.set_version;
         let node_of = |replica: &ReplicaId| NodeId(volume.replicas[replica].pool.0);
-        let Some(writer) = self.state.writer(&volume).map(|it| it.node).filter(|node| self.is_up(*node)) else {
+        let Some(writer) = self.state.writer(&volume).map(|writer| writer.node).filter(|node| self.is_up(*node)) else {
             let hold = VolumeCommand::HoldVolume {
                 volume: id,
                 expect: generation,
@@ -280,17 +283,17 @@ impl HealingWorld {
             };
             return self.state.idle_volume_maintainer(&volume).map_or(Ok(()), |node| self.append(node, hold).map(drop));
         };
-        if !volume.in_sync.iter().any(|it| self.is_serving(node_of(it))) {
+        if !volume.in_sync.iter().any(|replica| self.is_serving(node_of(replica))) {
             return Ok(());
         }
-        for (&replica, it) in &volume.replicas {
+        for (&replica, record) in &volume.replicas {
             let node = node_of(&replica);
             let (by, step) = match (volume.in_sync.contains(&replica), self.is_serving(node)) {
                 (true, false) => (
                     writer,
                     VolumeCommand::LeaveSet { volume: id, replica, generation, version, why: "no response".into() },
                 ),
-                (false, true) if !it.is_created || self.free(node) == 0 => continue,
+                (false, true) if !record.is_created || self.free(node) == 0 => continue,
                 (false, true) if self.stored(replica) < gib(&volume) => {
                     *self.stored.entry(replica).or_default() += 1;
                     continue;

@@ -26,7 +26,7 @@ impl HealingWorld {
     /// Checks an entry that was accepted.
     pub(super) fn judge(&mut self, before: &ClusterState, command: &Command) -> Result<(), String> {
         for (old, new) in before.volumes.values().zip(self.state.volumes.values()) {
-            let complete = |it: &Volume| it.replicas.values().filter(|replica| !replica.is_filling).count();
+            let complete = |volume: &Volume| volume.replicas.values().filter(|replica| !replica.is_filling).count();
             let keeps_synced = old.in_sync.iter().all(|id| new.replicas.contains_key(id));
             ensure(keeps_synced && complete(new) >= complete(old), new, "its redundancy was lowered")?;
             ensure(
@@ -79,7 +79,7 @@ impl HealingWorld {
 
     /// True if a tenth of a node's pool stays free once its copies have finished, and so much more is added.
     fn stays_below_mark(&self, node: NodeId, more: u64) -> bool {
-        let unwritten: u64 = self.replicas_on(node).map(|(it, id)| gib(it) - self.stored(id)).sum();
+        let unwritten: u64 = self.replicas_on(node).map(|(volume, id)| gib(volume) - self.stored(id)).sum();
         self.free(node).saturating_sub(unwritten + more) * 10 > self.hosts[&node].pool_size
     }
 
@@ -87,7 +87,7 @@ impl HealingWorld {
     pub(super) fn check_recovered(&self) -> Result<(), String> {
         self.state.volumes.values().try_for_each(|volume| {
             let nodes: BTreeSet<NodeId> =
-                volume.in_sync.iter().map(|id| node_of(volume, *id)).filter(|it| self.is_up(*it)).collect();
+                volume.in_sync.iter().map(|id| node_of(volume, *id)).filter(|node| self.is_up(*node)).collect();
             let is_spare = |node: &NodeId| {
                 self.is_up(*node)
                     && self.hosts[node].pool_fault.is_none()

@@ -127,7 +127,8 @@ impl ProtocolSimWorld {
             SimDaemonTask::CheckOwner { vm, session } => self.check_owner(process, vm, session),
             SimDaemonTask::Regroup(vm, step) => self.regroup_step(process, vm, step),
             SimDaemonTask::ReleaseOutput { vm, machine, session, epoch } => {
-                let held = self.machine(process, vm).filter(|it| it.serial == machine).and_then(|it| it.hold.as_ref());
+                let held =
+                    self.machine(process, vm).filter(|qemu| qemu.serial == machine).and_then(|qemu| qemu.hold.as_ref());
                 if held.is_some_and(|hold| hold.session == session) {
                     self.release_output(process, vm, epoch);
                 }
@@ -227,7 +228,8 @@ impl ProtocolSimWorld {
     fn create_actor(&mut self, process: SimDaemonId, me: Owner, vm: VmId) {
         let node = &self.nodes[process.node];
         let record = node.records.get(&vm).copied();
-        let certain = record.filter(|it| !it.committed_to_run && it.by != process.serial && it.boot == node.boot);
+        let certain =
+            record.filter(|record| !record.committed_to_run && record.by != process.serial && record.boot == node.boot);
         let mut unused_standby: Option<OpId> = certain.map(|record| record.op);
         if self.settings.control == Some(ProtocolNegativeControl::AlwaysUntouched) {
             unused_standby = record.map(|record| record.op);
@@ -235,7 +237,7 @@ impl ProtocolSimWorld {
             unused_standby = None;
         }
         let taken = node.state.vms.get(&vm).and_then(|vm| vm.takeover).map(|taken| taken.op);
-        let ran = |op: &OpId| record.is_some_and(|it| it.op == *op && it.committed_to_run);
+        let ran = |op: &OpId| record.is_some_and(|record| record.op == *op && record.committed_to_run);
         // Unlike a migration's record, this one survives a host reboot.
         let mut failed_takeover = taken.filter(|op| !ran(op));
         if self.settings.control == Some(ProtocolNegativeControl::AlwaysInVain) {

@@ -147,7 +147,11 @@ impl ProtocolSimWorld {
             let successor = vm.successor;
             // A new secondary shows only in the pair.
             let replaced = vm.phase.owner().zip(secondary).filter(|_| self.profile.regroups);
-            vm.phase.migration().map(|(_, from, to)| (from, to)).or(successor.map(|it| (it.from, it.to))).or(replaced)
+            vm.phase
+                .migration()
+                .map(|(_, from, to)| (from, to))
+                .or(successor.map(|successor| (successor.from, successor.to)))
+                .or(replaced)
         });
         let Some((from, to)) = moving.filter(|_| self.should_fail(self.profile.targeted)) else { return };
         for _ in 0..self.random_delay(1, 3) {
@@ -268,7 +272,8 @@ impl ProtocolSimWorld {
     fn pick_machine(&mut self, node: usize) -> Option<(SimDaemonId, VmId)> {
         let daemon = self.nodes[node].daemon.as_ref()?;
         let process = SimDaemonId { node, serial: daemon.serial };
-        let with = daemon.actors.iter().filter(|(_, actor)| actor.machine.as_ref().is_some_and(|it| it.alive()));
+        let with =
+            daemon.actors.iter().filter(|(_, actor)| actor.machine.as_ref().is_some_and(|machine| machine.alive()));
         let vms: Vec<VmId> = with.map(|(vm, _)| *vm).collect();
         (!vms.is_empty()).then(|| (process, self.rng.pick(&vms)))
     }

@@ -128,7 +128,7 @@ impl ProtocolSimWorld {
         let host = &self.nodes[self.node_index(owner.node)];
         let Some(kept) = host.kept.get(&vm.id).filter(|kept| kept.boot == host.boot) else { return false };
         let acknowledged = self.oracle.ledger.get(&vm.id);
-        let current = acknowledged.is_none_or(|it| kept.guest.progress() >= (it.boot, it.counter));
+        let current = acknowledged.is_none_or(|ack| kept.guest.progress() >= (ack.boot, ack.counter));
         current && can_resume(vm, kept.generation, owner.node)
     }
 }

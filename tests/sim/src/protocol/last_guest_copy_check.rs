@@ -201,14 +201,15 @@ impl ProtocolSimWorld {
         let copy = actor.lockstep.copy.as_ref();
         let acknowledged = self.oracle.ledger.get(&vm);
         let current =
-            |copy: &SimGuestMemoryImage| acknowledged.is_none_or(|it| copy.progress() >= (it.boot, it.counter));
+            |copy: &SimGuestMemoryImage| acknowledged.is_none_or(|ack| copy.progress() >= (ack.boot, ack.counter));
         standby && copy.is_some_and(current)
     }
 
     /// `by` is the unfinished migration that brought the copy there, if any.
     fn has_complete_copy(&self, owner: Owner, vm: VmId, by: Option<OpId>) -> bool {
         let Some(actor) = self.live_actor(owner, vm) else { return false };
-        let Some(machine) = actor.machine.as_ref().filter(|it| !it.discarding && !it.record_failed) else {
+        let Some(machine) = actor.machine.as_ref().filter(|machine| !machine.discarding && !machine.record_failed)
+        else {
             return false;
         };
         if by.is_some_and(|op| actor.admitted.is_none_or(|(admitted, ..)| admitted != op)) {
@@ -221,7 +222,7 @@ impl ProtocolSimWorld {
         let arrived = machine.standby && !machine.has_run && machine.state == ProtocolSimQemuState::Paused && received;
         let counted = machine.progress();
         let acknowledged = self.oracle.ledger.get(&vm);
-        let current = acknowledged.is_none_or(|it| (counted.boot, counted.counter) >= (it.boot, it.counter));
+        let current = acknowledged.is_none_or(|ack| (counted.boot, counted.counter) >= (ack.boot, ack.counter));
         (own || arrived) && current
     }
 

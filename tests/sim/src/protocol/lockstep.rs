@@ -73,7 +73,10 @@ pub(super) struct SimLockstepPairState {
 impl SimLockstepPairState {
     /// Owner: true if no epoch of this machine is under way.
     pub(super) fn is_acknowledged(&self, machine: &Option<ProtocolSimQemu>) -> bool {
-        machine.as_ref().and_then(|it| it.hold.as_ref()).is_none_or(|hold| hold.epoch == self.acknowledged + 1)
+        machine
+            .as_ref()
+            .and_then(|machine| machine.hold.as_ref())
+            .is_none_or(|hold| hold.epoch == self.acknowledged + 1)
     }
 }
 

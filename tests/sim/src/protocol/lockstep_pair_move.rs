@@ -111,7 +111,8 @@ impl ProtocolSimWorld {
     }
 
     pub(super) fn on_last_ack(&mut self, process: SimDaemonId, vm: VmId) {
-        let Some(actor) = self.actor(process, vm).filter(|it| it.regroup.halted && !it.regroup.pause_reported) else {
+        let Some(actor) = self.actor(process, vm).filter(|actor| actor.regroup.halted && !actor.regroup.pause_reported)
+        else {
             return;
         };
         let Some((op, _)) = actor.regroup.wanted else { return };
@@ -130,8 +131,10 @@ impl ProtocolSimWorld {
         let Some(actor) = self.actor(process, vm).filter(|actor| actor.regroup.halted) else { return false };
         actor.regroup.halted = false;
         actor.regroup.pause_reported = false;
-        if let Some(machine) =
-            actor.machine.as_mut().filter(|it| it.state == ProtocolSimQemuState::Paused && it.gate.is_some())
+        if let Some(machine) = actor
+            .machine
+            .as_mut()
+            .filter(|machine| machine.state == ProtocolSimQemuState::Paused && machine.gate.is_some())
         {
             machine.state = ProtocolSimQemuState::Running;
         }
@@ -150,7 +153,10 @@ impl ProtocolSimWorld {
     pub(super) fn abort_succession(&mut self, process: SimDaemonId, vm: VmId) {
         self.end_succession(process, vm, SimReplicationMessage::Abandon("it is called off".into()));
         // An epoch still in flight resumes the guest itself.
-        if self.actor(process, vm).is_some_and(|it| it.regroup.halted && it.lockstep.is_acknowledged(&it.machine)) {
+        if self
+            .actor(process, vm)
+            .is_some_and(|actor| actor.regroup.halted && actor.lockstep.is_acknowledged(&actor.machine))
+        {
             self.outcome.milestones.reach(ProtocolSimMilestone::CalledOffWhileStanding);
             self.resume_epochs(process, vm);
         }
@@ -204,7 +210,8 @@ impl ProtocolSimWorld {
     /// The epochs of a new pair begin when its secondary is ready, and its guest runs.
     pub(super) fn begin_if_ready(&mut self, process: SimDaemonId, vm: VmId) {
         let is_due = |lockstep: &SimLockstepPairState| lockstep.kept && lockstep.ready && lockstep.protects.is_some();
-        if let Some(session) = self.actor(process, vm).filter(|actor| is_due(&actor.lockstep)).and_then(|it| it.session)
+        if let Some(session) =
+            self.actor(process, vm).filter(|actor| is_due(&actor.lockstep)).and_then(|actor| actor.session)
         {
             self.next_epoch(process, vm, session);
         }

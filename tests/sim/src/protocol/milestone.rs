@@ -42,7 +42,7 @@ impl ProtocolSimWorld {
         let taken_over = matches!(command, Command::Vm(TakeOver { .. }));
         let restarted = matches!(command, Command::Vm(RestartElsewhere { .. }));
         let switched_over = matches!(command, Command::Vm(Switchover { .. }));
-        let was_successor = before.vms[vm].successor.is_some_and(|it| it.to == owner);
+        let was_successor = before.vms[vm].successor.is_some_and(|successor| successor.to == owner);
         for (reached, milestone) in [
             (taken_over && self.oracle.leaderless.contains(vm), ProtocolSimMilestone::TookOverWithoutLeader),
             (taken_over && was_successor, ProtocolSimMilestone::TookOverFromSuccessor),

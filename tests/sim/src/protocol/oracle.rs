@@ -226,9 +226,9 @@ impl ProtocolSimWorld {
     /// A frame passed a gate and reaches the client.
     pub(super) fn check_frame(&mut self, vm: VmId, by: Owner, generation: Generation, frame: SimGuestAckFrame) {
         let truth = self.log.state.vms.get(&vm).map(|vm| (vm.phase.owner(), vm.generation));
-        let since = |now: Generation| (generation.0 + 1..=now.0).map(|it| (vm, Generation(it)));
+        let since = |now: Generation| (generation.0 + 1..=now.0).map(|number| (vm, Generation(number)));
         let by_itself = truth.is_some_and(|(owner, now)| {
-            owner == Some(by) && now > generation && since(now).all(|it| self.oracle.pair_generations.contains(&it))
+            owner == Some(by) && now > generation && since(now).all(|key| self.oracle.pair_generations.contains(&key))
         });
         if truth != Some((Some(by), generation)) && !by_itself {
             self.violate(format!(

@@ -152,7 +152,7 @@ impl ProtocolSimWorld {
             return self.process_greetings(process);
         }
         let op = self.sessions[&id].op;
-        let joins = self.actor(process, vm).is_some_and(|it| it.regroup.joiner == Some(id));
+        let joins = self.actor(process, vm).is_some_and(|actor| actor.regroup.joiner == Some(id));
         if !joins && self.actor(process, vm).is_none_or(|actor| actor.session != Some(id)) {
             return;
         }
@@ -231,7 +231,10 @@ impl ProtocolSimWorld {
     pub(super) fn send_ready(&mut self, process: SimDaemonId, vm: VmId) {
         let Some(actor) = self.actor(process, vm) else { return };
         let Some(id) = actor.session else { return };
-        let ready = actor.machine.as_ref().is_some_and(|it| it.standby && it.state == ProtocolSimQemuState::Paused);
+        let ready = actor
+            .machine
+            .as_ref()
+            .is_some_and(|machine| machine.standby && machine.state == ProtocolSimQemuState::Paused);
         if (ready || actor.lockstep.kept) && self.sessions.get(&id).is_some_and(|session| session.target == process) {
             self.send(id, SimReplicationSide::Source, 0, SimReplicationMessage::Ready);
         }

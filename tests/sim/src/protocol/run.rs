@@ -244,7 +244,7 @@ impl ProtocolSimWorld {
                 let mine = owner.is_some() && owner == daemon.identity;
                 let secondary = is_secondary(pair, daemon.identity);
                 let machine = actor.machine.as_ref();
-                let runs = machine.is_some_and(|it| it.is_running() && it.gate.is_some());
+                let runs = machine.is_some_and(|machine| machine.is_running() && machine.gate.is_some());
                 let paired = pair.is_some() && (mine || secondary);
                 if machine.is_some() != (mine || secondary) || runs != mine || actor.session.is_some() != paired {
                     let activity = actor.core.activity();

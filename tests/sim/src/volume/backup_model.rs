@@ -52,7 +52,7 @@ impl VolumeSimWorld {
     /// Occasionally starts a backup. Its reads are queued at once, and the mirror keeps later writes behind them.
     pub(super) fn start_backup(&mut self) {
         let Some(host) = self.host.as_ref().filter(|host| !host.paused && !self.faults_over) else { return };
-        let is_running = self.backups.running.as_ref().is_some_and(|it| it.backup.host == host.incarnation);
+        let is_running = self.backups.running.as_ref().is_some_and(|running| running.backup.host == host.incarnation);
         let is_wanted = self.settings.control.is_none_or(VolumeNegativeControl::needs_backups);
         if is_running || !is_wanted || !self.rng.chance(BACKUP_PERMILLE) {
             return;
@@ -64,7 +64,8 @@ impl VolumeSimWorld {
         self.apply(MirrorInput::RetainChanges(base.iter().map(|base| base.id).collect()));
         self.apply(MirrorInput::TrackChanges(id));
 
-        let changed = self.host.as_ref().zip(base.as_ref()).and_then(|(it, base)| it.mirror.changes().since(base.id));
+        let changed =
+            self.host.as_ref().zip(base.as_ref()).and_then(|(host, base)| host.mirror.changes().since(base.id));
         if changed.is_some() && base.as_ref().is_some_and(|base| base.host != host) {
             self.outcome.milestones.reach(VolumeSimMilestone::IncrementOnAnotherMirror);
         }
@@ -85,7 +86,9 @@ impl VolumeSimWorld {
     }
 
     pub(super) fn on_backup_read(&mut self, request: GuestIoId, result: &RequestResult, data: &[(u64, WriteStamp)]) {
-        let Some(running) = self.backups.running.as_mut().filter(|it| it.reads.contains(&request)) else { return };
+        let Some(running) = self.backups.running.as_mut().filter(|running| running.reads.contains(&request)) else {
+            return;
+        };
         if result.is_err() {
             self.backups.running = None;
             return;
@@ -100,7 +103,7 @@ impl VolumeSimWorld {
 
     /// Checks that a complete backup has a content that the volume could have had at its start.
     fn finish_backup(&mut self) {
-        let Some(running) = self.backups.running.take_if(|it| it.reads.is_empty()) else { return };
+        let Some(running) = self.backups.running.take_if(|running| running.reads.is_empty()) else { return };
         for (unit, legal) in &running.legal {
             let held = running.backup.content.get(unit).copied().unwrap_or(0);
             if !legal.contains(&held) {

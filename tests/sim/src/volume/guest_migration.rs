@@ -134,7 +134,10 @@ impl VolumeSimWorld {
 
     /// The other host's mirror begins, as soon as it can.
     pub(super) fn start_on_target(&mut self, incarnation: u64) {
-        let Some(migration) = self.migration.as_ref().filter(|it| it.source.incarnation == incarnation) else { return };
+        let Some(migration) = self.migration.as_ref().filter(|migration| migration.source.incarnation == incarnation)
+        else {
+            return;
+        };
         let seal = migration.seal.clone();
         let before = migration.source.boots.clone();
         let hands_back = migration.hands_back;

@@ -79,14 +79,15 @@ impl VolumeSimWorld {
             reports: BTreeMap::new(),
         };
         let there: Vec<usize> = self.log.replicas.iter().map(|id| store_index(*id)).collect();
-        for store in there.into_iter().filter(|it| self.links[*it] && self.stores[*it].up).collect::<Vec<_>>() {
+        for store in there.into_iter().filter(|index| self.links[*index] && self.stores[*index].up).collect::<Vec<_>>()
+        {
             self.sessions += 1;
-            let it = &mut self.stores[store];
-            it.generation = self.log.generation;
-            it.session = self.sessions;
-            opened.boots[store] = Some(it.boot);
+            let disk = &mut self.stores[store];
+            disk.generation = self.log.generation;
+            disk.session = self.sessions;
+            opened.boots[store] = Some(disk.boot);
             opened.sessions[store] = Some(self.sessions);
-            opened.reports.insert(replica(store), it.marks().clone());
+            opened.reports.insert(replica(store), disk.marks().clone());
         }
         opened
     }
@@ -170,10 +171,10 @@ impl VolumeSimWorld {
     }
 
     pub(super) fn detect(&mut self, host: u64, store: usize, session: u64) {
-        if let Some(it) = self.host.as_mut().filter(|it| it.incarnation == host)
-            && it.sessions[store] == Some(session)
+        if let Some(current) = self.host.as_mut().filter(|current| current.incarnation == host)
+            && current.sessions[store] == Some(session)
         {
-            it.sessions[store] = None;
+            current.sessions[store] = None;
             self.disconnect(store, "the connection is gone");
         }
     }
@@ -194,11 +195,11 @@ impl VolumeSimWorld {
         // A fully synced replica no longer counts as lossy.
         let Some(host) = &self.host else { return };
         let status = host.mirror.status();
-        for it in status.replicas {
-            let number = store_index(it.replica);
-            let store = &mut self.stores[store_index(it.replica)];
+        for state in status.replicas {
+            let number = store_index(state.replica);
+            let store = &mut self.stores[store_index(state.replica)];
             let is_connected = || host.sessions[number].is_some() && host.boots[number] == Some(store.boot);
-            if it.healthy && it.missing_bytes == 0 && is_connected() {
+            if state.healthy && state.missing_bytes == 0 && is_connected() {
                 store.lossy = false;
             }
         }
@@ -236,7 +237,7 @@ impl VolumeSimWorld {
             MirrorEffect::Disconnect { replica } => host.sessions[store_index(replica)] = None,
             MirrorEffect::ProposeLeave { replica, version, .. } => {
                 if self.settings.control == Some(VolumeNegativeControl::LeaveWithoutEntry) {
-                    let members = self.log.members.iter().copied().filter(|it| *it != replica).collect();
+                    let members = self.log.members.iter().copied().filter(|member| *member != replica).collect();
                     return self.schedule(1, VolumeSimEvent::Decided { version: version + 1, members });
                 }
                 let delay = self.rng.between(1, 60);
@@ -393,11 +394,11 @@ impl VolumeSimWorld {
     pub(super) fn open(&mut self, store: usize) -> bool {
         let Some(host) = &mut self.host else { return false };
         self.sessions += 1;
-        let it = &mut self.stores[store];
-        it.generation = host.generation;
-        it.session = self.sessions;
+        let disk = &mut self.stores[store];
+        disk.generation = host.generation;
+        disk.session = self.sessions;
         host.sessions[store] = Some(self.sessions);
-        host.boots[store] != Some(it.boot)
+        host.boots[store] != Some(disk.boot)
     }
 
     /// Reports a reconnected member's active extents to the mirror.

@@ -82,7 +82,7 @@ impl VolumeSimWorld {
         let members = self.log.members.clone();
         self.apply(MirrorInput::SetCommitted { version, members });
         let Some(host) = &self.host else { return };
-        let known: Vec<ReplicaId> = host.mirror.status().replicas.iter().map(|it| it.replica).collect();
+        let known: Vec<ReplicaId> = host.mirror.status().replicas.iter().map(|state| state.replica).collect();
         let current = self.log.replicas.clone();
         for replica in known.iter().copied().filter(|id| !current.contains(id)) {
             self.apply(MirrorInput::Removed { replica });

@@ -166,7 +166,8 @@ impl VolumeSimWorld {
         if self.log.members != self.replicas() {
             return Some(format!("the set is {:?}; {status:?}", self.log.members));
         }
-        if status.hot_extents > 0 || status.replicas.iter().any(|it| !it.healthy || it.missing_bytes > 0) {
+        if status.hot_extents > 0 || status.replicas.iter().any(|replica| !replica.healthy || replica.missing_bytes > 0)
+        {
             return Some(format!("{status:?}"));
         }
         let active = |store: &usize| !self.stores[*store].marks().active().is_empty();
@@ -179,7 +180,7 @@ impl VolumeSimWorld {
     fn check_end(&self) -> Result<(), String> {
         for unit in 0..self.size / UNIT_BYTES {
             let held: Vec<u64> = self.log.replicas.iter().map(|id| self.stores[store_index(*id)].get(unit)).collect();
-            if held.iter().any(|it| *it != held[0]) {
+            if held.iter().any(|stamp| *stamp != held[0]) {
                 return Err(format!("the replicas differ in unit {unit}: {held:?}"));
             }
             self.oracle.check_end(unit, held[0])?;

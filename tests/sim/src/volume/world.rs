@@ -262,14 +262,14 @@ impl VolumeSimWorld {
     fn on_request(&mut self, io: SimReplicaRequest) {
         let store = io.store;
         let old = self.settings.control == Some(VolumeNegativeControl::AcceptOlder);
-        let it = &mut self.stores[store];
-        if !it.up {
+        let disk = &mut self.stores[store];
+        if !disk.up {
             return;
         }
-        if io.generation < it.generation && !old {
+        if io.generation < disk.generation && !old {
             return self.send_reply(&io, Err(ReplicaOpError::Fenced), Vec::new());
         }
-        if io.session != it.session && !(old && io.generation < it.generation) {
+        if io.session != disk.session && !(old && io.generation < disk.generation) {
             return;
         }
         let control = self.settings.control;
@@ -279,34 +279,34 @@ impl VolumeSimWorld {
         if uses_disk && self.stores[store].broken && self.rng.chance(500) {
             return self.send_reply(&io, Err(ReplicaOpError::Io("input/output error".into())), Vec::new());
         }
-        let it = &mut self.stores[store];
+        let disk = &mut self.stores[store];
         if writes && control != Some(VolumeNegativeControl::UsedMarkTakenBack) {
-            it.mark_ahead(&io.range, self.size, control);
+            disk.mark_ahead(&io.range, self.size, control);
         }
         let mut outcome = Ok(());
         let mut data = Vec::new();
         match &io.part {
-            ReplicaOp::Read | ReplicaOp::Digest(_) => data.extend(units(&io.range).map(|unit| (unit, it.get(unit)))),
+            ReplicaOp::Read | ReplicaOp::Digest(_) => data.extend(units(&io.range).map(|unit| (unit, disk.get(unit)))),
             ReplicaOp::Modify { .. } | ReplicaOp::Copy { .. } => {
-                let Some(record) = it.before_change(&io.range) else { return self.begin_write(io) };
-                let incarnation = it.incarnation;
+                let Some(record) = disk.before_change(&io.range) else { return self.begin_write(io) };
+                let incarnation = disk.incarnation;
                 if control == Some(VolumeNegativeControl::NoActivityLog) {
-                    it.record(record, control);
+                    disk.record(record, control);
                 }
                 return self.schedule(delay, VolumeSimEvent::Marked { incarnation, io });
             }
             ReplicaOp::Flush if control == Some(VolumeNegativeControl::FlushInVain) => {}
-            ReplicaOp::Flush => it.flush(),
-            ReplicaOp::RecordLeave(missing) => outcome = it.record_leave(*missing),
-            ReplicaOp::RecordMissing(outside, lacks) => outcome = it.record_missing(*outside, lacks, control),
-            ReplicaOp::Resynced(id) => it.record(DirtyMapRecord::Resynced(*id, io.range.clone()), control),
-            ReplicaOp::RemoveBitmap(id) => it.record(DirtyMapRecord::BitmapRemoved(*id), control),
+            ReplicaOp::Flush => disk.flush(),
+            ReplicaOp::RecordLeave(missing) => outcome = disk.record_leave(*missing),
+            ReplicaOp::RecordMissing(outside, lacks) => outcome = disk.record_missing(*outside, lacks, control),
+            ReplicaOp::Resynced(id) => disk.record(DirtyMapRecord::Resynced(*id, io.range.clone()), control),
+            ReplicaOp::RemoveBitmap(id) => disk.record(DirtyMapRecord::BitmapRemoved(*id), control),
             ReplicaOp::Joined(hot) => {
-                it.join(hot.clone());
-                it.lossy = false;
+                disk.join(hot.clone());
+                disk.lossy = false;
             }
-            ReplicaOp::Settled(extents) => it.settle(extents, control),
-            ReplicaOp::TrackChanges(update) => it.record(DirtyMapRecord::Changes(update.clone()), control),
+            ReplicaOp::Settled(extents) => disk.settle(extents, control),
+            ReplicaOp::TrackChanges(update) => disk.record(DirtyMapRecord::Changes(update.clone()), control),
             // No guest is in lockstep here.
             ReplicaOp::Epoch(_) => {}
         }
@@ -315,9 +315,9 @@ impl VolumeSimWorld {
 
     /// A request continues only while the process lives and no newer session is open.
     fn is_live(&self, incarnation: u64, io: &SimReplicaRequest) -> bool {
-        let it = &self.stores[io.store];
+        let disk = &self.stores[io.store];
         let old = self.settings.control == Some(VolumeNegativeControl::AcceptOlder);
-        it.up && it.incarnation == incarnation && (it.session == io.session || old)
+        disk.up && disk.incarnation == incarnation && (disk.session == io.session || old)
     }
 
     fn on_marked(&mut self, incarnation: u64, io: SimReplicaRequest) {
@@ -325,24 +325,24 @@ impl VolumeSimWorld {
             return;
         }
         let control = self.settings.control;
-        let it = &mut self.stores[io.store];
-        it.mark_ahead(&io.range, self.size, control);
-        if let Some(record) = it.before_change(&io.range) {
-            it.record(record, control);
+        let disk = &mut self.stores[io.store];
+        disk.mark_ahead(&io.range, self.size, control);
+        if let Some(record) = disk.before_change(&io.range) {
+            disk.record(record, control);
         }
-        it.sync_log();
+        disk.sync_log();
         self.begin_write(io);
     }
 
     fn begin_write(&mut self, io: SimReplicaRequest) {
         let control = self.settings.control;
-        let it = &mut self.stores[io.store];
+        let disk = &mut self.stores[io.store];
         let untracked =
             control == Some(VolumeNegativeControl::UntrackedResync) && matches!(io.part, ReplicaOp::Copy { .. });
         if !untracked {
-            it.begin_change(&io.range, control);
+            disk.begin_change(&io.range, control);
         }
-        let incarnation = it.incarnation;
+        let incarnation = disk.incarnation;
         let delay = self.delay(io.store);
         self.schedule(delay, VolumeSimEvent::Write { incarnation, io, done: 0 });
     }
@@ -353,9 +353,9 @@ impl VolumeSimWorld {
             return;
         }
         let full = self.stores[io.store].full;
-        let it = &mut self.stores[io.store];
+        let disk = &mut self.stores[io.store];
         if let Some((unit, stamp)) = io.data.get(done) {
-            if full && it.get(*unit) == 0 {
+            if full && disk.get(*unit) == 0 {
                 if matches!(io.part, ReplicaOp::Copy { .. }) {
                     self.outcome.milestones.reach(VolumeSimMilestone::FullWhileCatchingUp);
                 }
@@ -371,7 +371,7 @@ impl VolumeSimWorld {
         if matches!(io.part, ReplicaOp::Modify { durable: true, .. })
             && self.settings.control != Some(VolumeNegativeControl::FlushInVain)
         {
-            it.sync_units(units(&io.range));
+            disk.sync_units(units(&io.range));
         }
         self.send_reply(&io, Ok(()), Vec::new());
     }
@@ -535,7 +535,7 @@ impl VolumeSimWorld {
         for unit in 0..self.size / UNIT_BYTES {
             let mut held = members.iter().map(|store| self.stores[*store].get_stable(unit));
             let first = held.next();
-            if held.any(|it| Some(it) != first) && !active(unit) {
+            if held.any(|stamp| Some(stamp) != first) && !active(unit) {
                 let held: Vec<u64> = members.iter().map(|store| self.stores[*store].get_stable(unit)).collect();
                 let what = format!(
                     "unit {unit} differs on stable storage of {members:?}, {held:?}, and is not active (rule 14)"

@@ -21,7 +21,7 @@ impl StateMachineProptestDriver {
         let node = NodeId(action.node);
         let odd = action.one_in(5);
         let known = pick(state.backups.repositories.values(), action);
-        let repository = known.map_or(VAULT, |it| it.id);
+        let repository = known.map_or(VAULT, |repository| repository.id);
         let job = pick(state.backups.jobs.keys().copied(), action).unwrap_or(NIGHTLY);
         let vm = pick(state.vms.keys().copied(), action).unwrap_or(WEB);
         let name = String::from(["web", "data", "copy"][usize::from(action.variant % 3)]);
@@ -36,17 +36,15 @@ impl StateMachineProptestDriver {
         let by = action.proposer.map(NodeId).or(entitled).unwrap_or(node);
         let incarnation = self.incarnation(by, action);
         let generation = |volume: Option<&Volume>| {
-            Generation(volume.map_or(0, |it| it.generation.0).saturating_add_signed(action.generation))
+            Generation(volume.map_or(0, |volume| volume.generation.0).saturating_add_signed(action.generation))
         };
         let command: Command = match action.kind - BACKUPS_START {
             0 => BackupCommand::AddRepository { settings: repository_settings(&format!("/{name}")), name }.into(),
             1 if odd => BackupCommand::RemoveRepository { repository }.into(),
             1 => {
-                let expected_due_at = known.map_or_else(|| repository_settings("/"), |it| it.settings.clone());
-                let settings =
-                    crate::backup::RepositorySettings { read_only: action.one_in(4), ..expected_due_at.clone() };
-                BackupCommand::ChangeRepository { repository, expected_settings: expected_due_at.into(), settings }
-                    .into()
+                let current = known.map_or_else(|| repository_settings("/"), |repository| repository.settings.clone());
+                let settings = crate::backup::RepositorySettings { read_only: action.one_in(4), ..current.clone() };
+                BackupCommand::ChangeRepository { repository, expected_settings: current.into(), settings }.into()
             }
             2 => BackupCommand::CreateBackupJob { name, settings: job_settings(repository) }.into(),
             3 if odd => BackupCommand::DeleteBackupJob { job }.into(),
@@ -97,7 +95,7 @@ impl StateMachineProptestDriver {
             }
             18 => return self.prepare_restore(action, restoring),
             19..=21 => {
-                let volume = restoring.map_or(DATA, |it| it.id);
+                let volume = restoring.map_or(DATA, |volume| volume.id);
                 let units = vec![u32::from(action.variant % 3)];
                 BackupCommand::RecordRestored {
                     volume,
@@ -111,8 +109,11 @@ impl StateMachineProptestDriver {
             22 | 23 => RecycleBinCommand::RecycleVm { vm }.into(),
             24 => {
                 let volume = pick(state.volumes.values(), action);
-                RecycleBinCommand::RecycleVolume { volume: volume.map_or(DATA, |it| it.id), expect: generation(volume) }
-                    .into()
+                RecycleBinCommand::RecycleVolume {
+                    volume: volume.map_or(DATA, |volume| volume.id),
+                    expect: generation(volume),
+                }
+                .into()
             }
             25 => RecycleBinCommand::UndeleteVm {
                 vm: pick(state.recycle_bin.vms.keys().copied(), action).unwrap_or(WEB),
@@ -137,9 +138,9 @@ impl StateMachineProptestDriver {
 
     /// The next step that gives a volume that is being restored a writer.
     fn prepare_restore(&self, action: &RandomProposal, restoring: Option<&Volume>) -> (NodeId, Command) {
-        let (volume, expect) = restoring.map_or((DATA, Generation(0)), |it| (it.id, it.generation));
-        if let Some((replica, it)) = restoring.and_then(|volume| volume.pending_replicas().next()) {
-            return (self.state.pools[&it.pool].node, VolumeCommand::ReplicaMade { volume, replica }.into());
+        let (volume, expect) = restoring.map_or((DATA, Generation(0)), |volume| (volume.id, volume.generation));
+        if let Some((replica, pending)) = restoring.and_then(|volume| volume.pending_replicas().next()) {
+            return (self.state.pools[&pending.pool].node, VolumeCommand::ReplicaMade { volume, replica }.into());
         }
         let by = NodeId(action.node);
         let purpose = VolumeHoldPurpose::Copy;

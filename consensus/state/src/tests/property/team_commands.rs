@@ -13,9 +13,9 @@ impl StateMachineProptestDriver {
         let volumes = &self.state.volumes;
         let pick = usize::from(action.variant);
         let chosen = volumes.values().nth(pick % volumes.len().max(1));
-        let (volume, expect) = chosen.map_or((DATA, Generation(0)), |it| (it.id, it.generation));
-        let image = volumes.values().find(|it| it.image.is_some());
-        let (of, size) = image.map_or((volume, GIB), |it| (it.id, it.size));
+        let (volume, expect) = chosen.map_or((DATA, Generation(0)), |volume| (volume.id, volume.generation));
+        let image = volumes.values().find(|volume| volume.image.is_some());
+        let (of, size) = image.map_or((volume, GIB), |image| (image.id, image.size));
         let name = format!("image{}", action.vm);
         let cookie = [action.variant % 4; 32];
         let expires = NOON + 200;
@@ -70,7 +70,7 @@ impl StateMachineProptestDriver {
     /// Caching needs a created copy of the right size, which chance alone does not produce.
     fn step_towards_cached_image(&self, of: VolumeId, size: u64, action: &RandomProposal) -> (NodeId, Command) {
         let mut volumes = self.state.volumes.values();
-        let Some(copy) = volumes.find(|it| it.name == "copy" && it.image.is_none()) else {
+        let Some(copy) = volumes.find(|volume| volume.name == "copy" && volume.image.is_none()) else {
             let pools = self.state.pools.keys().take(1).copied().collect();
             return (NodeId(action.node), Command::CreateVolume { name: "copy".into(), size, pools });
         };

@@ -51,8 +51,9 @@ fn resync_is_rate_limited_even_with_little_credit() {
     let mut harness = MirrorHarness::new(&[R1], &[(R2, VolumeChunkSet::default())]);
     harness.start_resync(R2, 0..SIZE);
     harness.succeed(&[R1]);
-    let lacked =
-        |harness: &MirrorHarness| harness.mirror.status().replicas.iter().map(|it| it.missing_bytes).sum::<u64>();
+    let lacked = |harness: &MirrorHarness| {
+        harness.mirror.status().replicas.iter().map(|replica| replica.missing_bytes).sum::<u64>()
+    };
     let piece = MirrorLimits::default().copy_bytes;
     for ticks in 1..=200 {
         harness.send(MirrorInput::CopyCredit(TICK_BYTES));

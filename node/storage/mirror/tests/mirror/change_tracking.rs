@@ -12,33 +12,33 @@ fn is_tracking(op: &ReplicaOp) -> bool {
 
 #[test]
 fn new_bitmap_has_unfinished_writes_and_later_ones_wait_for_it() {
-    let mut it = MirrorHarness::new(&[R1, R2], &[]);
-    it.write(0..512);
+    let mut harness = MirrorHarness::new(&[R1, R2], &[]);
+    harness.write(0..512);
     let waits_for_the_first = 0..200 << 10;
-    it.write(waits_for_the_first.clone());
-    it.send(MirrorInput::TrackChanges(BACKUP));
-    assert_eq!(it.mirror.changes().since(BACKUP), Some(&VolumeChunkSet::covering(&waits_for_the_first)));
+    harness.write(waits_for_the_first.clone());
+    harness.send(MirrorInput::TrackChanges(BACKUP));
+    assert_eq!(harness.mirror.changes().since(BACKUP), Some(&VolumeChunkSet::covering(&waits_for_the_first)));
 
-    let later = it.write(EXTENT_BYTES..EXTENT_BYTES + 512);
-    it.complete(R2, is_write);
-    it.succeed(&[R1]);
-    assert!(!it.has_pending(R2, is_write), "it could overtake the bitmap");
-    it.succeed(&[R2, R1]);
-    assert_eq!(it.replies[&later], Ok(()));
-    assert!(it.mirror.changes().since(BACKUP).unwrap().overlaps(&(EXTENT_BYTES..EXTENT_BYTES + 1)));
+    let later = harness.write(EXTENT_BYTES..EXTENT_BYTES + 512);
+    harness.complete(R2, is_write);
+    harness.succeed(&[R1]);
+    assert!(!harness.has_pending(R2, is_write), "it could overtake the bitmap");
+    harness.succeed(&[R2, R1]);
+    assert_eq!(harness.replies[&later], Ok(()));
+    assert!(harness.mirror.changes().since(BACKUP).unwrap().overlaps(&(EXTENT_BYTES..EXTENT_BYTES + 1)));
 }
 
 #[test]
 fn member_that_does_not_take_a_bitmap_is_evicted() {
-    let mut it = MirrorHarness::new(&[R1, R2], &[]);
-    it.send(MirrorInput::TrackChanges(BACKUP));
-    let write = it.write(0..512);
-    it.wait(6_000);
-    assert!(it.effects.is_empty(), "either may be the one that survives: {:?}", it.effects);
-    it.complete(R1, is_tracking);
-    it.tick(20);
-    it.succeed(&[R1]);
-    assert!(it.proposed_leave(R2));
-    it.commit_set(2, &[R1]);
-    assert_eq!(it.replies[&write], Ok(()));
+    let mut harness = MirrorHarness::new(&[R1, R2], &[]);
+    harness.send(MirrorInput::TrackChanges(BACKUP));
+    let write = harness.write(0..512);
+    harness.wait(6_000);
+    assert!(harness.effects.is_empty(), "either may be the one that survives: {:?}", harness.effects);
+    harness.complete(R1, is_tracking);
+    harness.tick(20);
+    harness.succeed(&[R1]);
+    assert!(harness.proposed_leave(R2));
+    harness.commit_set(2, &[R1]);
+    assert_eq!(harness.replies[&write], Ok(()));
 }

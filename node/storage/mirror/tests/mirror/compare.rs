@@ -290,7 +290,7 @@ impl AlwaysWritingGuest {
             self.harness.send(MirrorInput::ReplicaOpDone { tag, outcome: Ok(()) });
         }
         let tags: Vec<ReplicaOpTag> =
-            self.harness.pending.iter().filter(|asked| asked.2 == DIGEST).map(|it| it.1).collect();
+            self.harness.pending.iter().filter(|asked| asked.2 == DIGEST).map(|asked| asked.1).collect();
         for tag in tags {
             let since = *self.digests.entry(tag).or_insert(self.harness.now);
             if digest_ms.is_some_and(|takes| self.harness.now - since >= takes) {
@@ -440,7 +440,10 @@ fn mismatch_is_repaired_from_the_authority() {
     assert!(harness.has_pending(R1, |op| matches!(op, ReplicaOp::Copy { .. })));
     harness.succeed(&[R1, R2]);
     assert_eq!(harness.replies[&read], Ok(()));
-    assert!(harness.mirror.is_healthy(R1) && harness.mirror.status().replicas.iter().all(|it| it.missing_bytes == 0));
+    assert!(
+        harness.mirror.is_healthy(R1)
+            && harness.mirror.status().replicas.iter().all(|replica| replica.missing_bytes == 0)
+    );
 }
 
 #[test]

@@ -13,7 +13,7 @@ fn first_chunk() -> VolumeChunkSet {
 }
 
 async fn wait_until_blocked(barrier: &BarrierHandle, is_write: bool) {
-    barrier.blocked().wait_for(|all| all.iter().any(|it| it.is_write == is_write)).await.unwrap();
+    barrier.blocked().wait_for(|all| all.iter().any(|request| request.is_write == is_write)).await.unwrap();
 }
 
 #[tokio::test]

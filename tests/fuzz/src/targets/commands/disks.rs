@@ -32,24 +32,25 @@ impl FuzzedProposalLog {
     pub(super) fn storage_command(&self, input: &mut Unstructured<'_>) -> Result<(NodeId, Command)> {
         let volume = VolumeId(input.int_in_range(1..=VOLUMES)?);
         let known = self.state.volumes.get(&volume);
-        let expect = Generation(off_by(input, known.map_or(0, |it| it.generation.0))?);
-        let version = off_by(input, known.map_or(1, |it| it.set_version))?;
-        let replicas: Vec<ReplicaId> = known.map(|it| it.replicas.keys().copied().collect()).unwrap_or_default();
-        let replica = match known.and_then(|it| it.migration) {
+        let expect = Generation(off_by(input, known.map_or(0, |volume| volume.generation.0))?);
+        let version = off_by(input, known.map_or(1, |volume| volume.set_version))?;
+        let replicas: Vec<ReplicaId> =
+            known.map(|volume| volume.replicas.keys().copied().collect()).unwrap_or_default();
+        let replica = match known.and_then(|volume| volume.migration) {
             Some(migration) if input.arbitrary()? => migration.to,
             _ if replicas.is_empty() => ReplicaId(9),
             _ => *input.choose(&replicas)?,
         };
-        let op = known.and_then(|it| it.migration).map_or(OpId([9; 16]), |migration| migration.op);
+        let op = known.and_then(|volume| volume.migration).map_or(OpId([9; 16]), |migration| migration.op);
         let node = NodeId(input.int_in_range(1..=NODES)?);
         let pool = PoolId(input.int_in_range(1..=NODES + 1)?);
         let vm = VmId(input.int_in_range(1..=VMS)?);
         let what = input.int_in_range(0..=17_u8)?;
         let by = match what {
             _ if input.ratio(1, 8)? => None,
-            5 | 6 => known.and_then(|it| self.state.node_of_replica(it, replica)),
-            9..=11 | 16 => known.and_then(|it| self.state.writer(it)).map(|writer| writer.node),
-            15 => known.and_then(|it| it.hold).map(|held| held.owner.node),
+            5 | 6 => known.and_then(|volume| self.state.node_of_replica(volume, replica)),
+            9..=11 | 16 => known.and_then(|volume| self.state.writer(volume)).map(|writer| writer.node),
+            15 => known.and_then(|volume| volume.hold).map(|held| held.owner.node),
             _ => None,
         };
         let by = by.unwrap_or(node);

@@ -58,8 +58,10 @@ impl SafetyRecorderState {
         if state.level > before.level && state.vms.values().any(Vm::has_synced_secondary) {
             self.outcome.milestones.reach(ClusterSimMilestone::LevelRoseInLockstep);
         }
-        for (id, volume) in
-            state.volumes.iter().filter(|(id, it)| before.volumes.get(id).is_none_or(|old| old.in_sync != it.in_sync))
+        for (id, volume) in state
+            .volumes
+            .iter()
+            .filter(|(id, volume)| before.volumes.get(id).is_none_or(|old| old.in_sync != volume.in_sync))
         {
             let pools: Vec<String> =
                 volume.in_sync.iter().map(|replica| state.replica_location(volume, *replica)).collect();
@@ -111,7 +113,8 @@ impl SafetyRecorderState {
             self.on_takeover(owner);
         }
         let only = self.disruptions.single(before.id, self.last_frame(before.id).saturating_sub(ISOLATION_WINDOW));
-        let graceful = only.is_some_and(|(it, nodes)| it == SimDisruptionKind::Restart && nodes.contains(&owner.node));
+        let graceful =
+            only.is_some_and(|(kind, nodes)| kind == SimDisruptionKind::Restart && nodes.contains(&owner.node));
         // Each change of an owner or of a pair that protects raises the generation by one: nothing else of that kind lay between.
         let consecutive = after.generation.0 == before.generation.0 + 1;
         if consecutive && only.is_some() && (secondary.is_some() || graceful) {
