@@ -1,9 +1,12 @@
 //! Pins the on-disk format of log entries and snapshots, which must stay readable for years.
 
+use alloc::collections::BTreeMap;
+
 use pollux_wire::{
     cbor_record,
     limits::{EncodedSizeLimit, STATE_BYTES_MAX},
 };
+use serde::de::IgnoredAny;
 use strum::VariantNames as _;
 
 use super::{
@@ -282,9 +285,26 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
     commands.into_iter().enumerate().map(number).collect()
 }
 
+/// The command's name in the log, which is the one in `VARIANTS`. A renamed variant keeps its old name there.
+fn serialized_name(command: &Command) -> String {
+    let limit = EncodedSizeLimit::State;
+    let bytes = cbor_record::encode(command, limit).expect("a sample fits");
+    match cbor_record::decode::<BTreeMap<String, IgnoredAny>>(&bytes, limit) {
+        Ok(fields_by_name) => fields_by_name.into_keys().next().expect("the name is the only key"),
+        Err(_) => cbor_record::decode::<String>(&bytes, limit).expect("a variant without fields is only its name"),
+    }
+}
+
 #[test]
 fn every_kind_of_command_has_a_sample() {
-    let samples: Vec<_> = sample_proposals().iter().map(|proposal| kind(&proposal.command)).collect();
+    let mut sampled = BTreeSet::new();
+    for proposal in sample_proposals() {
+        sampled.insert(serialized_name(&proposal.command));
+        // A group is a variant of `Command` too, but is not serialised.
+        if let Some((group, _)) = kind(&proposal.command).split_once('(') {
+            sampled.insert(group.to_string());
+        }
+    }
     let nested = [
         VmCommand::VARIANTS,
         VolumeCommand::VARIANTS,
@@ -296,7 +316,7 @@ fn every_kind_of_command_has_a_sample() {
         ImageCommand::VARIANTS,
     ];
     for variant in nested.into_iter().flatten().chain(Command::VARIANTS) {
-        assert!(samples.iter().flat_map(|kind| kind.split('(')).any(|name| name == *variant), "add a {variant}");
+        assert!(sampled.contains(*variant), "add a {variant}");
     }
 }
 
@@ -722,7 +742,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
         degraded_since: Some(u64::MAX),
     };
     let replicas = (0..REPLICAS_MAX as u64).map(|id| (ReplicaId(u64::MAX - id), replica.clone()));
-    let replicas: alloc::collections::BTreeMap<_, _> = replicas.collect();
+    let replicas: BTreeMap<_, _> = replicas.collect();
     let owner = Owner { node: NodeId(u64::MAX), incarnation: Incarnation(u64::MAX) };
     let from = ReplicaId(u64::MAX);
     let to = ReplicaId(u64::MAX);
