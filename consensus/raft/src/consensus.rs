@@ -241,7 +241,7 @@ impl Consensus {
         Ok(self.propose(proposal, deadline).await?)
     }
 
-    /// The state as this node has applied it. It may be outdated: see [`linearizable_read`](Self::linearizable).
+    /// The state as this node has applied it. It may be outdated: see [`linearizable_read`](Self::linearizable_read).
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<AppliedState> {
         self.inner.view.clone()

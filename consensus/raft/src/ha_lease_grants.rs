@@ -94,7 +94,7 @@ impl LeaseGrantTable {
         grants
     }
 
-    /// Records a proposal from `node`. It may be a `Leased`, before which its guests ran without a lease.
+    /// Records a proposal from `node`. It may be a `CommitToLease`, before which its guests ran without a lease.
     pub(crate) fn record_proposal(&self, term: u64, node: NodeId) {
         self.lock_for_term(term).last.insert(node, Instant::now());
     }

@@ -193,7 +193,7 @@ pub struct PreRecoveryCluster {
     /// Its ID before the recovery.
     pub cluster: ClusterId,
     /// The last replica ID known to the node that recovered the cluster. The lost nodes may have issued later ones, up
-    /// to `skipped`.
+    /// to `skipped_to_replica_id`.
     pub last_replica: ReplicaId,
     /// The replica ID from which the new cluster continued.
     #[serde(rename = "skipped")]

@@ -12,18 +12,18 @@
 //! those that raise it:
 //!
 //! ```text
-//!             Claim +              BeginMigration            Switchover +
-//!   Stopped ----------> Running -------------> Moving ---------------> Arriving (owner: the target)
-//!      ^                 | ^ ^                  | |                      | |
-//!      |     Release +   | | |    AbortMigration     | |      Arrived         | |
-//!      +-----------------' | '------------------' |      HandBack +      | |
-//!      |                   |                      |      TakeBack +      | |
-//!      |                   '----------------------|----------------------' |
-//!      |                 Release +                |        (HandBack, TakeBack: the source again)
-//!      '------------------------------------------+------------------------'
+//!             Claim +            BeginMigration             Switchover +
+//!   Stopped ----------> Running ---------------> Migrating -------------> SwitchedOver (owner: the target)
+//!      ^                 | ^ ^                    | |                       | |
+//!      |     Release +   | | |   AbortMigration   | |   CompleteMigration   | |
+//!      +-----------------' | '--------------------' |   HandBack +          | |
+//!      |                   |                        |   TakeBack +          | |
+//!      |                   '------------------------|-----------------------' |   (HandBack, TakeBack:
+//!      |                 Release +                  |                         |    the source again)
+//!      '--------------------------------------------+-------------------------'
 //! ```
 //! From each of the three phases on the right, `ReleaseFromLostHost +` leads to `Stopped` when an operator declares the
-//! owner's host off, and `Restart +` when the leader finds it silent and its lease expired.
+//! owner's host off, and `RestartElsewhere +` when the leader finds it silent and its lease expired.
 #![no_std]
 
 extern crate alloc;

@@ -238,7 +238,7 @@ pub struct ReplicaCopyReport {
     pub compare_ms: u64,
 }
 
-/// Statistics of a migration, reported by its target with `Arrived`. All times are in milliseconds.
+/// Statistics of a migration, reported by its target with `CompleteMigration`. All times are in milliseconds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationReport {
     /// Passes over the guest's memory, the last one (paused) included.
@@ -252,7 +252,7 @@ pub struct MigrationReport {
     /// Time from the pause at the source to the continue at the target. Each side measures its own part by its
     /// monotonic clock; the source derives the network's part from the remainder.
     pub pause_ms: u32,
-    /// From the beginning to `Arrived`.
+    /// From the beginning to `CompleteMigration`.
     pub total_ms: u64,
     /// The breakdown of the pause.
     #[serde(rename = "parts")]

@@ -7,7 +7,7 @@
 //!            ShutDownCluster                         ResumeVms          ResumeVms, without a priority
 //!   (none) ------------------> Requested ----------> Starting { .. } -------------------------------> (none)
 //!      |                          ^                     ^   |  ^
-//!      |     AnnounceQuorumEnd            |                     |   '--'  once for each priority
+//!      |     AnnounceQuorumEnd    |                     |   '--'  once for each priority
 //!      '---------------------> QuorumEnding ------------'
 //! ```
 //! None of this changes a VM's desired state, or who may run it. It only asks guests to stop, and delays their start.

@@ -8,12 +8,12 @@
 //! Migrating a replica to another pool (an operation, [`StorageMigration`]):
 //!
 //! ```text
-//!   BeginStorageMigration        JoinSet            Compared{equal}          EndStorageMigration
-//!  ----------------> copying ----> comparing ----------------> kept ------------------> the old replica is gone
-//!                     ^   |           |  |                      | |
-//!                     |   |  LeaveSet |  | Compared{different}  | | LeaveSet (of the new one)
-//!                     '---|-----------'--|----------------------|-'
-//!                         '---- Cancel --'------- Cancel -------'-------------------> the new replica is gone
+//!   BeginStorageMigration      JoinSet           RecordComparison{equal}      EndStorageMigration
+//!  --------------------> copying ----> comparing -----------------------> kept ----------------> old replica is gone
+//!                         ^   |           |  |                             | |
+//!                         |   |  LeaveSet |  | RecordComparison{different} | | LeaveSet (of the new one)
+//!                         '---|-----------'--|-----------------------------|-'
+//!                             '---- Cancel --'----------- Cancel ----------'-------------------> new replica is gone
 //! ```
 
 use alloc::{
@@ -318,7 +318,7 @@ impl Volume {
     #[must_use]
     pub fn migration_stage(&self) -> Option<StorageMigrationStage> {
         let moving = self.migration.as_ref()?;
-        // `kept` is set once the new replica (`to`) was compared and found equal. That needs it in the in-sync set
+        // `verified` is set once the new replica (`to`) was compared and found equal. That needs it in the in-sync set
         // first.
         Some(match moving.verified {
             Some(kept) => StorageMigrationStage::VerifiedCopy { since: kept.since },
@@ -370,8 +370,8 @@ impl Volume {
             rewind.members_ahead.retain(|replica| self.in_sync.contains(replica));
         }
 
-        // A storage migration's new replica may miss writes once it has left the set. Clearing `kept` has it compared
-        // again.
+        // A storage migration's new replica may miss writes once it has left the set. Clearing `verified` has it
+        // compared again.
         if let Some(moving) = &mut self.migration
             && !self.in_sync.contains(&moving.to)
         {

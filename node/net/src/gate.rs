@@ -5,9 +5,9 @@
 //! after its VM has moved has an old stamp, and one that is ahead of the commit has a new one.
 //!
 //! ```text
-//!             open(g), g >= highest                      open(g), g > current
-//!   closed ---------------------------> open at g -------------------------------> open at g
-//!      ^  <--- close(), fence(h), h > g ---'
+//!                        open(g), g >= highest                                open(g), g > current
+//!   closed ------------------------------------------------------> open at g ----------------------> open at g
+//!      ^  <--- close(), record_committed_generation(h), h > g ---------'
 //!      '--- open(g), g < highest: refused
 //! ```
 //! The gate never forgets the highest generation that it has seen, and only *committed* generations raise that (`open`,

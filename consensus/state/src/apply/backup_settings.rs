@@ -229,7 +229,7 @@ impl LogEntryApplier<'_> {
 
         let text = format!("backup job {} was changed", new.name);
         self.state.backups.jobs.insert(id, new);
-        // Drop the job's tasks for a repository or VM that it no longer has, and its restore tests (`proof`) if those
+        // Drop the job's tasks for a repository or VM that it no longer has, and its restore tests if those
         // are now off.
         self.remove_backup_tasks(|task| {
             let is_still_covered =

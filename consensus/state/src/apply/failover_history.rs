@@ -1,10 +1,10 @@
 //! Tracks outages, from the entry that fails a VM over until its guest sends traffic on the new node.
 //!
 //! ```text
-//!   TakeOver, Restart ---> outage ---> Survived          the last failover of its kind, unless the old owner handed
-//!                            |                           the VM over
-//!                            '-------> (anything else)   discarded: the guest exited, a user stopped it, or its new
-//!                                                        owner was lost
+//!   TakeOver, RestartElsewhere ---> outage ---> EndOutage         the last failover of its kind, unless the old owner
+//!                                     |                           handed the VM over
+//!                                     '-------> (anything else)   discarded: the guest exited, a user stopped it, or
+//!                                                                 its new owner was lost
 //! ```
 
 use alloc::{collections::BTreeSet, format};

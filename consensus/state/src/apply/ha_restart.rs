@@ -1,18 +1,18 @@
 //! HA restart: starts VMs on another node when their host fails (safety rules 6 and 7).
 //!
 //! ```text
-//!   owner:   Leased               runs the VM only while the leader renews its lease
+//!   owner:   CommitToLease           runs the VM only while the leader renews its lease
 //!   leader:  (no heartbeats, and one lease period since its last reply to that node)
-//!   leader:  Restart, + 1         no owner, home on another node
+//!   leader:  RestartElsewhere, + 1   no owner, home on another node
 //!   home:    Claim, + 1
 //! ```
 //! The same entry removes the failed node's replicas from the in-sync sets; otherwise the new owner would wait for them
 //! first.
 //!
-//! `Leased` also binds later owners: each change of owner names the generation created by the previous one, so the new
-//! owner has read the log at least that far and knows that the VM needs a lease. `ActivatePair` is the exception: from
-//! then on the owner needs no lease, and it must commit `Leased` again after the pair. `TakeOver` commits the secondary
-//! to one.
+//! `CommitToLease` also binds later owners: each change of owner names the generation created by the previous one, so
+//! the new owner has read the log at least that far and knows that the VM needs a lease. `ActivatePair` is the
+//! exception: from then on the owner needs no lease, and it must commit `CommitToLease` again after the pair.
+//! `TakeOver` commits the secondary to one.
 
 use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 
@@ -66,7 +66,7 @@ impl LogEntryApplier<'_> {
     pub(super) fn commit_to_lease(&mut self, id: VmId, expect: Generation, incarnation: Incarnation) -> ApplyResult {
         let by = self.proposal.proposer;
         let vm = self.vm_at_generation(id, expect)?;
-        // `taken` records a takeover whose guest is not yet known to run. This entry ends it, even for a VM whose
+        // `takeover` records a takeover whose guest is not yet known to run. This entry ends it, even for a VM whose
         // protection was turned off meanwhile.
         if !vm.needs_lease() && vm.takeover.is_none() {
             return Err(Refusal::wrong_phase(vm, "it needs no lease"));

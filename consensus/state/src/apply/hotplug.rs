@@ -68,7 +68,7 @@ impl LogEntryApplier<'_> {
                 }
             }
             HotpluggableDevice::Nic(nic) => {
-                // `next` holds the settings for the next start, which get the NIC as well.
+                // `next_spec` holds the settings for the next start, which get the NIC as well.
                 if has_nic(&vm.spec, device) || vm.next_spec.as_ref().is_some_and(|next| has_nic(next, device)) {
                     return Err(Refusal::invalid("nics", format!("VM {name} already has NIC {}", nic.mac)));
                 }

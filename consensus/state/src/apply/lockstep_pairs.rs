@@ -2,7 +2,7 @@
 //! and 10).
 //!
 //! ```text
-//!          BeginPair           Paired, generation + 1             TakeOver, generation + 1
+//!          BeginPair           ActivatePair, generation + 1       TakeOver, generation + 1
 //!   alone ----------> copying -----------------------> protected -------------------------> alone, elsewhere
 //!     ^                  |                                 |
 //!     '---- EndPair -----'<---- EndPair, generation + 1 ---'
@@ -18,8 +18,8 @@
 //! guest, and no pair or migration starts:
 //!
 //! ```text
-//!   TakeOver, + 1 ---> taken ---> Leased                                              the guest runs at the secondary
-//!                        '------> HandBack ---> Continue by the previous owner, + 1   it never ran there
+//!   TakeOver, + 1 ---> taken ---> CommitToLease                                              the new owner runs the guest
+//!                        '------> HandBack ---> ResumeKeptGuest by the previous owner, + 1   it never ran there
 //! ```
 
 use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
@@ -327,7 +327,8 @@ impl LogEntryApplier<'_> {
             // The previous owner keeps its paused guest until the new one confirms that the guest runs. If the new
             // owner reports that it never ran (`guest_never_ran`), the previous one may resume it.
             vm.takeover = Some(TakeoverAwaitingLease { op, previous_owner, guest_never_ran: false });
-            // The new owner is bound by a lease from this entry on, since it may fail before it can propose `Leased`.
+            // The new owner is bound by a lease from this entry on, since it may fail before it can propose
+            // `CommitToLease`.
             vm.committed_to_lease = vm.needs_lease();
         }
 
@@ -354,7 +355,7 @@ impl LogEntryApplier<'_> {
         }
 
         let vm = self.vm_mut(id)?;
-        // `guest_never_ran` permits the previous owner, `taken.from`, to resume its paused guest.
+        // `guest_never_ran` permits `taken.previous_owner` to resume its paused guest.
         vm.takeover = Some(TakeoverAwaitingLease { guest_never_ran: true, ..taken });
         let name = vm.spec.name.clone();
         let generation = vm.generation;

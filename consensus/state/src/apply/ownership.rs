@@ -65,8 +65,8 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::wrong_phase(vm, "its guest has already stopped"));
         }
 
-        // `taken` records an unconfirmed takeover from the owner `from`, and `guest_never_ran` says that it has failed.
-        // It is kept until the guest runs, so that the node's next incarnation knows that no other node ran it
+        // `takeover` records an unconfirmed takeover from `previous_owner`, and `guest_never_ran` says that it has
+        // failed. It is kept until the guest runs, so that the node's next incarnation knows that no other node ran it
         // meanwhile.
         let failed_takeover =
             vm.takeover.filter(|taken| taken.guest_never_ran && taken.previous_owner.node == owner.node);
@@ -83,7 +83,7 @@ impl LogEntryApplier<'_> {
         let owned = self.grant_ownership(id, owner, failed_migration.map(|op| (op, "")), how)?;
         let vm = self.vm_mut(id)?;
         vm.home = owner.node;
-        // The change of owner has cleared `taken`, so it is put back.
+        // The change of owner has cleared `takeover`, so it is put back.
         vm.takeover = failed_takeover;
         Ok(owned)
     }

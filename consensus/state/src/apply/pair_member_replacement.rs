@@ -1,14 +1,15 @@
 //! Replaces a node of a lockstep pair while the VM stays protected (safety rule 25).
 //!
 //! ```text
-//!              BeginPair, or a due migration                   Regroup, generation + 1
-//!   protected -----------------------------> with a successor ------------------------> protected, by the new pair
-//!       ^                                           |                                     '--> Arrived, if the owner
-//!       '----------------- AbortSuccession -----------------'                                          is new
+//!             BeginPair, or a due migration                   PromoteSuccessor, generation + 1
+//!   protected -----------------------------> with a successor --------------------------> protected, by the new pair
+//!       ^                                           |                                       '--> CompleteMigration, if
+//!       '------------- AbortSuccession -------------'                                            the owner is new
 //! ```
-//! A successor has no rights. Any change of owner or secondary discards it, so among `Regroup`, `AbortSuccession`,
-//! `TakeOver` and `EndPair` the first to commit wins. The owner keeps the guest paused while the log has the successor
-//! for which it proposed `Regroup`, so anything that would make the log refuse that entry ends the succession instead.
+//! A successor has no rights. Any change of owner or secondary discards it, so among `PromoteSuccessor`,
+//! `AbortSuccession`, `TakeOver` and `EndPair` the first to commit wins. The owner keeps the guest paused while the log
+//! has the successor for which it proposed `PromoteSuccessor`, so anything that would make the log refuse that entry
+//! ends the succession instead.
 //!
 //! A new owner that cannot run the guest does not hand it back: its secondary takes over.
 

@@ -109,7 +109,7 @@ impl LogEntryApplier<'_> {
     /// Until a guest has resumed after a takeover, only the replicas on its new host can roll back to its last epoch.
     fn check_not_needed_by_takeover(&self, volume: &Volume, replica: ReplicaId) -> Result<(), Refusal> {
         let Some(vm) = volume.attached_vm.and_then(|vm| self.state.vms.get(&vm)) else { return Ok(()) };
-        // `taken` is set until the new owner confirms that the guest runs. `guest_never_ran`: it has given up.
+        // `takeover` is set until the new owner confirms that the guest runs. `guest_never_ran`: it has given up.
         let is_failing_over = vm.takeover.is_some_and(|taken| !taken.guest_never_ran);
         let is_on_new_host = vm.phase.owner().map(|owner| owner.node) == self.state.node_of_replica(volume, replica);
         // Older daemons do not refuse this, and every node must reach the same outcome.

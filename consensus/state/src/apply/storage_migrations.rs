@@ -155,7 +155,7 @@ impl LogEntryApplier<'_> {
 
         // If the new replica is alone in the set, there is nothing left to compare it with.
         let is_alone = volume.in_sync.len() == 1 && volume.in_sync.contains(&moving.to);
-        // `kept` is set once the new replica was compared and found equal.
+        // `verified` is set once the new replica was compared and found equal.
         let report = match moving.verified {
             Some(kept) => kept.report,
             None if is_alone => ReplicaCopyReport::default(),

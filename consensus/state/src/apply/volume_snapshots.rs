@@ -96,7 +96,7 @@ impl LogEntryApplier<'_> {
             ));
         };
 
-        // The snapshot becomes `is_finished` when the writer confirms which copies were created before writes resumed.
+        // `is_finished` is set when the writer confirms which copies were created before writes resumed.
         let snapshot = VolumeSnapshot {
             source_volume: id,
             label: label.to_string(),

@@ -47,7 +47,7 @@ impl<K: Ord + Copy, V: Indexed> IndexedTable<K, V> {
     }
 
     /// The row with this key, for changing it. The caller may change the values by which it is indexed (its terms), so
-    /// it is noted as `lent`, and reindexed later.
+    /// it is noted as `borrowed_row`, and reindexed later.
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         let is_lent = self.borrowed_row.as_ref().is_some_and(|(lent, _)| lent == key);
         if !is_lent {

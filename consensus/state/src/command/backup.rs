@@ -20,7 +20,7 @@ use crate::{
 /// A change of the backup state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, VariantNames)]
 pub enum BackupCommand {
-    /// Add a repository that `by` has opened.
+    /// Add a repository that `proposer` has opened.
     AddRepository { name: String, settings: RepositorySettings },
     /// Replace the settings of a repository.
     ChangeRepository {
@@ -58,7 +58,7 @@ pub enum BackupCommand {
     },
     /// Queue a failed task again, unless a later one of its series exists.
     RetryBackupTask { task: BackupTaskId },
-    /// `by` begins an attempt at a task.
+    /// `proposer` begins an attempt at a task.
     ClaimBackupTask {
         task: BackupTaskId,
         /// The daemon that runs it.
@@ -103,7 +103,7 @@ pub enum BackupCommand {
         /// The VM that was backed up. If that is deleted, the jobs that name it get the new one, too.
         original: Option<VmId>,
     },
-    /// Add backups that `by` has found in a repository to its inventory.
+    /// Add backups that `proposer` has found in a repository to its inventory.
     AdoptBackups {
         repository: RepositoryId,
         /// The version that the inventory had before the repository was listed.
@@ -118,13 +118,13 @@ pub enum BackupCommand {
         /// The IDs of the backups.
         backups: Vec<u64>,
     },
-    /// Record the damage that `by` has found in a repository.
+    /// Record the damage that `proposer` has found in a repository.
     RecordRepositoryDamage {
         repository: RepositoryId,
         /// `None`: a verification has passed.
         damage: Option<RepositoryDamage>,
     },
-    /// Set back the schedule of a job whose last run is in the future by the clock of `by`.
+    /// Set back the schedule of a job whose last run is in the future by the clock of `proposer`.
     RewindBackupJob {
         job: BackupJobId,
         /// The due time of that run.

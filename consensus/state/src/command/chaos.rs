@@ -27,7 +27,7 @@ pub enum ChaosCommand {
         /// The user.
         operator: String,
     },
-    /// `kind` begins a fault of its own. It does nothing before the log has accepted this.
+    /// `proposer` begins a fault of its own. It does nothing before the log has accepted this.
     BeginFault {
         /// The permission that it relies on.
         permission: OpId,
@@ -38,7 +38,7 @@ pub enum ChaosCommand {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         vm: Option<VmId>,
     },
-    /// A fault of `kind` has ended, or never started because its commit was confirmed too late.
+    /// A fault of `proposer` has ended, or never started because its commit was confirmed too late.
     EndFault {
         /// The proposal that began it.
         fault: OpId,

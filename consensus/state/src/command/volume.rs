@@ -75,9 +75,9 @@ pub enum VolumeCommand {
         /// The new name.
         name: String,
     },
-    /// `by` created a replica in one of its pools, or found that a failed one works again.
+    /// `proposer` created a replica in one of its pools, or found that a failed one works again.
     ReplicaMade { volume: VolumeId, replica: ReplicaId },
-    /// `by` cannot create or use a replica in one of its pools.
+    /// `proposer` cannot create or use a replica in one of its pools.
     ReplicaFailed {
         volume: VolumeId,
         replica: ReplicaId,
@@ -151,17 +151,17 @@ pub enum VolumeCommand {
         /// The volume's generation that the user saw.
         expect: Generation,
     },
-    /// `by` takes a volume to work on it while no VM runs with it: generation + 1. Outcome:
+    /// `proposer` takes a volume to work on it while no VM runs with it: generation + 1. Outcome:
     /// [`super::ApplyOutcome::NewGeneration`].
     HoldVolume {
         volume: VolumeId,
-        /// The volume's generation as `by` knows it.
+        /// The volume's generation as `proposer` knows it.
         expect: Generation,
-        /// The incarnation of `by`; must be the current one.
+        /// The incarnation of `proposer`; must be the current one.
         incarnation: Incarnation,
         purpose: VolumeHoldPurpose,
     },
-    /// `by`, which held the volume, has finished its work: generation + 1. Outcome:
+    /// `proposer`, which held the volume, has finished its work: generation + 1. Outcome:
     /// [`super::ApplyOutcome::NewGeneration`].
     #[serde(rename = "DropVolume")]
     #[strum(serialize = "DropVolume")]

@@ -24,7 +24,7 @@ impl ClusterStateTransition<'_> {
     /// afterwards.
     pub(super) fn check_rollback(&self, old: &Volume, new: &Volume, rollback: VolumeRollback) -> CheckResult {
         let what = || describe_change(old, new);
-        // A snapshot is `is_finished` once all its replicas are known to show the same moment.
+        // `is_finished` is set once all replicas of a snapshot are known to show the same moment.
         let is_own_snapshot = |source: &&Volume| {
             source.snapshot.as_ref().is_some_and(|snapshot| snapshot.source_volume == old.id && snapshot.is_finished)
                 && source.size == new.size

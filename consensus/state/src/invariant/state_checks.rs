@@ -152,8 +152,8 @@ impl ClusterState {
         let mut macs = BTreeSet::new();
         for vm in self.vms.values() {
             require(names.insert(&vm.spec.name), "names of VMs are unique", || vm.spec.name.clone())?;
-            // `next` holds the settings for the VM's next start. Its addresses are reserved too, and usually repeat the
-            // current ones, so each VM's are collected in a set first.
+            // `next_spec` holds the settings for the VM's next start. Its addresses are reserved too, and usually
+            // repeat the current ones, so each VM's are collected in a set first.
             let nics = vm.spec.nics.iter().chain(vm.next_spec.iter().flat_map(|next| &next.nics));
             // A disconnected NIC, as in a restore test, is on no bridge and may share its address with another VM's.
             let own_macs: BTreeSet<_> = nics.filter(|nic| !nic.disconnected).map(|nic| nic.mac).collect();
@@ -174,8 +174,8 @@ impl ClusterState {
         let is_keyed = self.vms.get(&vm.id) == Some(vm) && vm.id.0 > 0 && vm.id <= self.last_vm_id;
         require(is_keyed, "a VM is keyed by its ID, which is not above the last issued", name)?;
         require(vm.spec.validate().is_ok(), "a VM has a valid specification", name)?;
-        // `next` replaces the specification when this run ends. These settings change at once, so both must have them,
-        // or the replacement would undo the change.
+        // `next_spec` replaces the specification when this run ends. These settings change at once, so both must have
+        // them, or the replacement would undo the change.
         if let Some(next) = &vm.next_spec {
             let agrees = next.name == vm.spec.name
                 && next.autostart == vm.spec.autostart
@@ -330,7 +330,7 @@ impl ClusterState {
                 require(operation.dequeued_at.is_some() && vms == 0 && volumes == 1, rule, name)
             }
             OperationKind::Migrate { vm, cold, .. } => {
-                // A migration has not `dequeued_at` while it is queued. A cold one only changes the home of a stopped
+                // A migration has no `dequeued_at` while it is queued. A cold one only changes the home of a stopped
                 // VM, in a single entry, so no VM is ever in the middle of it.
                 let expected = usize::from(operation.dequeued_at.is_some());
                 let rule = "an operation migrates one VM from its start to its end";
@@ -350,7 +350,7 @@ impl ClusterState {
         for &node in self.nodes.keys() {
             let takes_slot = |vm: &&Vm| match vm.display_phase() {
                 Migrating { from, to, .. } => from.node == node || to.node == node,
-                // An `SwitchedOver` VM has been copied completely, so it no longer counts.
+                // A `SwitchedOver` VM has been copied completely, so it no longer counts.
                 Stopped { .. } | Running { .. } | SwitchedOver { .. } => false,
             };
             let migrations = self.vms.values().filter(takes_slot).count();

@@ -165,7 +165,7 @@ fn check_nodes(ClusterStateTransition { before, after, proposal }: ClusterStateT
     for id in admitted.clone() {
         require(*id > before.last_node_id, "the id of a node is never used again", || id.to_string())?;
     }
-    // `Bootstrap` bootstraps the cluster with its first node. It and `Join` admit one node, all other commands none.
+    // `Bootstrap` creates the cluster with its first node. It and `Join` admit one node, all other commands none.
     let admitted_max = usize::from(matches!(proposal.command, Command::Bootstrap { .. } | Command::Join { .. }));
     let rule = "a node is admitted by bootstrap or join, one at a time";
     require(admitted.count() <= admitted_max, rule, || {
@@ -267,8 +267,8 @@ fn expected_spec(old: &Vm, new: &Vm, transition: ClusterStateTransition<'_>) -> 
     // `Claim` boots the VM.
     let is_start = matches!(command, Some(&VmCommand::Claim { vm, .. }) if vm == old.id);
 
-    // `next` holds the settings that a user changed while the VM ran. They take effect when that run ends: at a stop,
-    // or at a boot that follows a daemon's exit without a stop in between.
+    // `next_spec` holds the settings that a user changed while the VM ran. They take effect when that run ends: at a
+    // stop, or at a boot that follows a daemon's exit without a stop in between.
     let run_is_over = is_start || new.phase.owner().is_none();
     let mut expected = match old.next_spec.as_deref() {
         Some(next) if run_is_over => next.clone(),
@@ -505,14 +505,14 @@ fn is_successor_promotion(old: &Vm, new: &Vm, proposal: &Proposal) -> bool {
 fn is_takeover_reverted(old: &Vm, new: &Vm, proposal: &Proposal) -> bool {
     let by = proposal.proposer;
     let resumed = matches!(proposal.command, Command::Vm(VmCommand::ResumeKeptGuest { vm, .. }) if vm == old.id);
-    // `taken` records the unfinished takeover. `guest_never_ran` means that the guest never ran on the secondary, so
+    // `takeover` records the unfinished takeover. `guest_never_ran` means that the guest never ran on the secondary, so
     // the paused copy is still the latest (safety rule 17).
     let by_previous_owner = old.takeover.is_some_and(|taken| taken.guest_never_ran && taken.previous_owner.node == by);
     resumed && by_previous_owner && matches!(new.phase, Running { owner } if owner.node == by) && new.home == by
 }
 
-/// The allowed changes of a takeover that is not over yet (safety rule 17). `taken` records such a takeover. While it
-/// is set, the previous owner keeps its paused copy of the guest.
+/// The allowed changes of a takeover that is not over yet (safety rule 17). `takeover` records such a takeover. While
+/// it is set, the previous owner keeps its paused copy of the guest.
 fn check_takeover(old: &Vm, new: &Vm, proposal: &Proposal) -> CheckResult {
     let details = || format!("VM {}: {:?} became {:?}", old.spec.name, old.takeover, new.takeover);
     let by = proposal.proposer;
@@ -660,7 +660,7 @@ fn check_operations(transition: ClusterStateTransition<'_>) -> CheckResult {
             require(old.ended.is_some(), "an operation that runs is not forgotten", name)?;
             continue;
         };
-        // `started` is the time at which it was accepted, and `begun` the time at which it left the queue.
+        // `accepted_at` is the time at which it was accepted, and `dequeued_at` the time at which it left the queue.
         let same = expected_kind(old, new, transition) == new.kind
             && old.accepted_index == new.accepted_index
             && old.accepted_at == new.accepted_at;

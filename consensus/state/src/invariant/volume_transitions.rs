@@ -82,7 +82,8 @@ impl ClusterStateTransition<'_> {
             // A newer generation would mean that the volume's writer or VM has changed since the request was made.
             deletes && self.names_generation_of(old)
         };
-        // It has no VM (`user`), no storage migration (`moving`), and no import, export or snapshot in progress.
+        // It has no VM (`attached_vm`), no storage migration (`migration`), and no import, export or snapshot in
+        // progress.
         let is_unused = old.attached_vm.is_none() && old.migration.is_none() && self.blocking_hold(old).is_none();
         require(requested && is_unused, "a volume is deleted only on request and when unused", || describe_volume(old))
     }
@@ -158,7 +159,7 @@ impl ClusterStateTransition<'_> {
 
     /// The writer changes only with a new generation, and the generation rises only for that reason.
     fn check_generation(&self, old: &Volume, new: &Volume) -> CheckResult {
-        // `user` is its VM. `hold` is a node that works on it while no VM runs with it, such as for an import.
+        // `attached_vm` is its VM. `hold` is a node that works on it while no VM runs with it, such as for an import.
         // Replicas reject older generations, so the new one fences the previous writer (safety rule 4).
         let has_changed = old.attached_vm != new.attached_vm
             || old.hold != new.hold
@@ -168,8 +169,8 @@ impl ClusterStateTransition<'_> {
         require(new.generation == expected, rule, || describe_change(old, new))
     }
 
-    /// Checks a change of the VM that the volume is attached to (`user`): the command must be one that attaches or
-    /// detaches volumes, and must be about that VM.
+    /// Checks a change of the VM that the volume is attached to (`attached_vm`): the command must be one that attaches
+    /// or detaches volumes, and must be about that VM.
     fn check_attachment(&self, old: &Volume, new: &Volume) -> CheckResult {
         if old.attached_vm == new.attached_vm {
             return Ok(());
@@ -298,8 +299,8 @@ impl ClusterStateTransition<'_> {
         Ok(())
     }
 
-    /// True if the entry asks for a replica in the pool `wanted`. It must name the volume's `version`, which rises with
-    /// each change of the replicas or the in-sync set, so that a request based on an outdated view does not count.
+    /// True if the entry asks for a replica in the pool `wanted`. It must name the volume's `set_version`, which rises
+    /// with each change of the replicas or the in-sync set, so that a request based on an outdated view does not count.
     fn requests_replica_in(&self, old: &Volume, wanted: PoolId) -> bool {
         match self.volume_command() {
             Some(

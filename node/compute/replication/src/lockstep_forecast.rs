@@ -55,9 +55,9 @@ pub fn simulate_epochs(sample: &MigrationForecastSample, base_pause: Duration) -
     // Pages of zeros cost almost nothing to send. The lower bound avoids a division by zero.
     let link = LinkSpeedEstimate::with_rate(link_bytes_per_s / (nonzero_share.max(0.001) * page_bytes));
 
-    // Per epoch, the guest runs for `run`, is `pause` while its dirty pages are copied to a buffer, and stays paused
-    // for `throttled` if the link is too slow. Each epoch's size depends on the one before, so this repeats until the
-    // figures settle.
+    // Per epoch, the guest runs for `run`, is paused for `pause` while its dirty pages are copied to a buffer, and
+    // stays paused for `throttled` if the link is too slow. Each epoch's size depends on the one before, so this
+    // repeats until the figures settle.
     let mut pause = base_pause;
     let mut transfer = Duration::ZERO;
     let mut run = Duration::ZERO;

@@ -347,7 +347,8 @@ impl ReplicationSinkSession {
             self.progress.notify_one();
         };
 
-        // `self.pages` is cancelled when no more pages are due. A later one could overwrite memory that the guest uses.
+        // `self.pages_complete` is cancelled when no more pages are due. A later one could overwrite memory that the
+        // guest uses.
         let receiving =
             self.pages_complete.run_until_cancelled(page_stream::receive(recv, fence, memory, on_data, on_frame));
         if let Some(Err(why)) = receiving.await {

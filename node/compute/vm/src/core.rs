@@ -640,7 +640,8 @@ impl VmCore {
         if self.gate_open_for.is_none() {
             self.fenced = false;
         }
-        // The VM may have got another owner during the stall. `confirmed` asks the quorum if it has no recent reply.
+        // The VM may have got another owner during the stall. `ensure_confirmed` asks the quorum if it has no recent
+        // reply.
         if self.fenced && self.ensure_confirmed(fx) {
             self.fenced = false;
             fx.push(VmEffect::Unlock);

@@ -344,8 +344,8 @@ pub enum VmEffect {
     },
     /// Primary: the successor was removed and the pair is unchanged. Stop its copy, and resume the guest if paused.
     CancelSuccession,
-    /// Primary of a new pair, guest paused: the secondary has an identical copy. Send epochs once [`Self::Protected`];
-    /// a guest that was paused here resumes. Reply as for [`Self::CopyToSecondary`].
+    /// Primary of a new pair, guest paused: the secondary has an identical copy. Send epochs once
+    /// [`Self::BeginProtection`]; a guest that was paused here resumes. Reply as for [`Self::CopyToSecondary`].
     ContinuePair {
         /// The new pair.
         op: OpId,

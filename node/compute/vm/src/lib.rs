@@ -8,19 +8,19 @@
 //! A proposal's result is also a committed decision; using it avoids waiting for the local log on the hot path.
 //!
 //! ```text
-//!            Claim won               target sent Ready ... handed over
-//!   Idle ---------------> Starting -----> Running <------------------> Source
-//!    ^  \                    |              |  ^    aborted, handed back  |
-//!    |   \ Moving{to: me}    | failed       |  |                          | target runs
-//!    |    `--------------> Sink ------------|--' Switchover won           |
-//!    |                       |              v                             v
-//!    |                       |          Releasing ----> Discarding <------'
-//!    |                       `--- lost -------------------^   |
-//!    `--------------------------------------------------------' machine gone
+//!            Claim won                        target sent Ready ... handed over
+//!   Idle ---------------> Starting --------------> Running <------------------> MigrationSource
+//!    ^  \                      |                     |  ^    aborted, handed back  |
+//!    |   \ Migrating{to: me}   | failed              |  |                          | target runs
+//!    |    `--------------> MigrationTarget ----------|--' Switchover won           |
+//!    |                         |                     v                             v
+//!    |                         |                 Releasing ----> Discarding <------'
+//!    |                         `--- lost --------------------------^   |
+//!    `-----------------------------------------------------------------' machine gone
 //! ```
-//! An exiting daemon may keep a guest for its next incarnation: the role changes from `Running` to `Keeping`, and in
+//! An exiting daemon may keep a guest for its next incarnation: the role changes from `Running` to `KeptGuest`, and in
 //! the next incarnation from `Idle` to `Starting`, with the kept guest. After a lockstep takeover, the former primary
-//! stays in `Keeping` until the guest runs on the secondary.
+//! stays in `KeptGuest` until the guest runs on the secondary.
 #![no_std]
 
 extern crate alloc;

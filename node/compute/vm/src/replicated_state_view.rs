@@ -160,7 +160,8 @@ impl VmRecordForActor {
         self.leases_supported && (self.protection != Protection::None || self.committed_to_lease) && !protected
     }
 
-    /// True if its owner must and can propose `Leased`. After a takeover that also reports that the guest is running.
+    /// True if its owner must and can propose `CommitToLease`. After a takeover that also reports that the guest is
+    /// running.
     #[must_use]
     pub fn must_commit_to_lease(&self) -> bool {
         // The log takes the promise from a running VM's owner, and from a migration's source only from a later level
@@ -170,7 +171,7 @@ impl VmRecordForActor {
             VmOwnershipPhase::Migrating { .. } => self.migration_leases_supported,
             VmOwnershipPhase::Stopped { .. } | VmOwnershipPhase::SwitchedOver { .. } => false,
         };
-        // `Leased` is the owner's promise to pause the guest when its lease expires (safety rule 6).
+        // `CommitToLease` is the owner's promise to pause the guest when its lease expires (safety rule 6).
         can_propose && ((self.needs_lease() && !self.committed_to_lease) || self.takeover.is_some())
     }
 

@@ -135,7 +135,7 @@ impl ClusterHandle {
         self.propose_because(command, None).await
     }
 
-    /// With a `automatic_reason`, the cluster proposes it by itself, for that reason.
+    /// With an `automatic_reason`, the cluster proposes it by itself, for that reason.
     pub(crate) async fn propose_because(
         &self,
         command: Command,

@@ -151,8 +151,8 @@ impl ApiViewBuilder<'_> {
         };
         let operation = shown.migration().map(|(op, _, _)| op).or_else(|| self.state.queued_migration(vm.id));
         let definition = |spec: &vm::VmSpec| spec_to_api(self.state, vm, spec);
-        // `vm.next` has the settings that take effect at the next start. Users see how they differ from the current
-        // ones.
+        // `vm.next_spec` has the settings that take effect at the next start. Users see how they differ from the
+        // current ones.
         let pending = vm.next_spec.as_deref().map(|next| definition(spec).changes_to(&definition(next)));
 
         api::VmView {

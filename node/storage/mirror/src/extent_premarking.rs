@@ -78,7 +78,8 @@ impl ExtentPremarker {
     /// says that its dirty mark can go. The mirror does not know the marks made ahead of a sequential writer, so the
     /// replica has to clear those itself.
     pub fn settle(&mut self, extents: &ExtentSet, marks: &ReplicaDirtyBitmaps) -> DirtyMapRecord {
-        // `front` is the extent that the writer reached last. If that has settled, the writer counts as stopped.
+        // `last_sequential_extent` is the extent that the writer reached last. If that has settled, the writer counts
+        // as stopped.
         if self.last_sequential_extent.is_some_and(|front| extents.contains(front)) {
             self.last_sequential_extent = None;
         }

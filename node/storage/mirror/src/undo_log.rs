@@ -194,7 +194,8 @@ impl<D> UndoLog<D> {
             // If the end of an epoch was not reported, no write followed it.
             return Ok(false);
         }
-        // The secondary has confirmed a later epoch (`safe`), and the old data up to that one was discarded.
+        // The secondary has confirmed a later epoch (`acknowledged_epoch`), and the old data up to that one was
+        // discarded.
         if last.acknowledged_epoch > to {
             return Err(UndoLogError::Expired(to));
         }

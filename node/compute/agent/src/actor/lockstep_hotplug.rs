@@ -8,7 +8,7 @@ use super::VmActor;
 use crate::{error::VmRequestError, hypervisor_traits::GuestInitialState};
 
 impl VmActor {
-    /// Owner: replies once the protecting secondary has a standby with the committed devices, `omitted_device` one.
+    /// Owner: replies once the protecting secondary has a standby with the committed devices, except `omitted_device`.
     pub(super) fn request_standby_rebuild(
         &self,
         omitted_device: Option<HotpluggableDevice>,

@@ -29,7 +29,7 @@ pub struct PairSuccessorSession {
 }
 
 impl PairSuccessorSession {
-    /// Starts copying, at `bandwidth` bytes per second at most. Reports `Preparing`, then `SuccessorCopied` or
+    /// Starts copying, at `bandwidth` bytes per second at most. Reports `SuccessorProgress`, then `SuccessorCopied` or
     /// `SuccessorLost`.
     #[must_use]
     pub fn start(params: ReplicationSourceParams, limits: LockstepPolicy, bandwidth: Option<u64>) -> Self {

@@ -324,8 +324,8 @@ impl PrimarySession {
         let state = state?;
         let mut pages = pages?;
         if !matches!(pages.transfer, EpochPageTransfer::Transferred) {
-            // The time from `begun` on counts as waiting for the link, so it must exclude QEMU's save. Pages that were
-            // already sent keep the start of their transfer.
+            // The time from `waiting_since` on counts as waiting for the link, so it must exclude QEMU's save. Pages
+            // that were already sent keep the start of their transfer.
             pages.waiting_since = Instant::now();
         }
         let console = self.guest.console_since(self.console_sent.load(Ordering::Relaxed));

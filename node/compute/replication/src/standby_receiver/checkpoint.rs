@@ -120,7 +120,7 @@ impl SecondaryCheckpoint {
     }
 
     /// Takes the buffered pages of a complete epoch, and writes them to the standby's memory. While a trial load reads
-    /// that memory, they are set aside in `deferred` instead.
+    /// that memory, they are set aside in `deferred_epochs` instead.
     fn take_pages(&mut self, staging: &EpochStagedMemory) -> Result<()> {
         let pages = staging.take();
         let Some(deferred) = &mut self.deferred_epochs else { return self.apply(staging, [pages]) };
@@ -136,8 +136,8 @@ impl SecondaryCheckpoint {
 
     /// Writes these epochs to memory. An error leaves the copy incomplete.
     fn apply(&mut self, staging: &EpochStagedMemory, epochs: impl IntoIterator<Item = StagedEpoch>) -> Result<()> {
-        // `at` is the checkpoint's arrival time, and no takeover is possible without it. A partly applied epoch leaves
-        // the copy corrupt, so `at` is restored only after the last page.
+        // `received_at` is the checkpoint's arrival time, and no takeover is possible without it. A partly applied
+        // epoch leaves the copy corrupt, so `received_at` is restored only after the last page.
         let at = self.received_at.take();
         for epoch in epochs {
             staging.apply(epoch)?;
@@ -191,7 +191,7 @@ impl ReplicationSinkSession {
     /// Tells the standby whether its memory has every epoch that was acknowledged, unless it knows. If the memory is
     /// retained later, only such memory may name this pair and skip the full comparison (safety rule 26).
     fn mark_synced(&self, copy: &mut SecondaryCheckpoint) {
-        // During a trial load, acknowledged epochs wait in `deferred` and are not in the memory.
+        // During a trial load, acknowledged epochs wait in `deferred_epochs` and are not in the memory.
         let has_all = copy.is_complete() && copy.deferred_epochs.is_none();
         // Epochs count from 1, so at 0 the memory has none of this pair yet.
         if copy.epoch == 0 || copy.marked_synced == Some(has_all) {
@@ -340,8 +340,8 @@ impl ReplicationSinkSession {
     /// ends the pair, since this node could not take over.
     pub(super) async fn finish_trial(&self, send: &mut SendStream, result: GuestResult<()>) -> Result<()> {
         let (mut copy, staging) = self.lock_checkpoint().await?;
-        // `deferred` has the epochs that were set aside to keep the memory unchanged for the trial. If it is gone,
-        // `close` has applied them under the running trial, and the result means nothing.
+        // `deferred_epochs` has the epochs that were set aside to keep the memory unchanged for the trial. If it is
+        // gone, `close` has applied them under the running trial, and the result means nothing.
         let Some(deferred) = copy.deferred_epochs.take() else { return Ok(()) };
         // These epochs were acknowledged, so they belong in the memory even if the trial has failed.
         copy.apply(staging, deferred)?;

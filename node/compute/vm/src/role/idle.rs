@@ -302,8 +302,8 @@ impl IdleRole {
     }
 
     /// Handles a lockstep takeover whose guest has not been reported running, on a node without a machine for the VM.
-    /// Returns `true` if the node must stay idle, and `false` if normal handling applies. `takeover.from` is the former
-    /// primary; `guest_never_ran` means that the log records that the guest never ran on the secondary.
+    /// Returns `true` if the node must stay idle, and `false` if normal handling applies. `takeover.previous_owner` is
+    /// the former primary; `guest_never_ran` means that the log records that the guest never ran on the secondary.
     fn awaits_takeover(&mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor) -> bool {
         let Some(takeover) = record.takeover else { return false };
         let me = core.me;

@@ -68,7 +68,7 @@ pub(crate) fn is_paired_command(command: &Command) -> bool {
 
 impl PrimaryPairing {
     /// For a successor that has become the primary: output is held for the secondary of the pair `op`. `loss_reason` is
-    /// the reason if that secondary is lost.
+    /// set if that secondary is lost.
     pub(super) fn after_promotion(op: OpId, loss_reason: Option<String>) -> Self {
         Self {
             session: Some(LockstepPairSession { op, is_copied: true, is_protecting: false, loss_reason }),
@@ -139,8 +139,8 @@ impl PrimaryPairing {
     }
 
     /// Brings the session in line with the log, and proposes the next step of the pair. The session is the primary's
-    /// connection to its secondary. `pair.protects` means that the log lets the secondary take over; `session.protects`
-    /// means that the session has been told so.
+    /// connection to its secondary. `pair.is_protecting` means that the log lets the secondary take over;
+    /// `session.is_protecting` means that the session has been told so.
     pub(crate) fn reconcile(
         &mut self,
         core: &mut VmCore,
@@ -201,8 +201,8 @@ impl PrimaryPairing {
             fx.push(VmEffect::CopyToSecondary { op, to: pair.secondary, generation });
             self.session = Some(LockstepPairSession::new(op));
         } else if self.may_have_new_pair() {
-            // This node's `Regroup`, the entry that puts a successor into the pair, is committed. The new secondary has
-            // an identical guest, and needs no copy.
+            // This node's `PromoteSuccessor`, the entry that puts a successor into the pair, is committed. The new
+            // secondary has an identical guest, and needs no copy.
             fx.push(VmEffect::ContinuePair { op, to: pair.secondary, generation });
             self.succession = None;
             self.session = Some(LockstepPairSession::new(op));

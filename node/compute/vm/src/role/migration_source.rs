@@ -1,12 +1,12 @@
 //! The migration source: sends pre-copy rounds, pauses the guest and hands over, then waits for the log.
 //!
 //! ```text
-//!   Connecting -> Sending <-> Scanning -> Probing -> Pausing -> HandingOver -> Deciding
-//!                     ^                      | quorum slow
-//!                     `----------------------'
+//!   Connecting -> Sending <-> Scanning -> ProbingQuorum -> Pausing -> HandingOver -> Deciding
+//!                     ^                         | quorum slow
+//!                     `-------------------------'
 //! ```
-//! A warm migration pauses first: `Connecting -> Probing -> Pausing -> Sending -> Scanning -> HandingOver`, with one
-//! round.
+//! A warm migration pauses first: `Connecting -> ProbingQuorum -> Pausing -> Sending -> Scanning -> HandingOver`, with
+//! one round.
 //!
 //! From `Pausing` on, the guest resumes here only after a committed abort or hand-back. This copy never runs elsewhere.
 //! The migration may end in any stage; `MigrationSourceRole::roll_back` is the only way back.

@@ -1,8 +1,10 @@
 //! The primary's side of a change of the lockstep pair (safety rule 25).
 //!
 //! ```text
-//!   Copying --Prepared, view confirmed--> Pausing --paused--> Regroup proposed --committed--> see `lockstep_primary`
-//!      '-------------------------------------'----------------------'--successor removed--> the guest resumes
+//!           SuccessorCopied,
+//!           view confirmed
+//!   Copying --------------------> Pausing --paused--> PromoteSuccessor proposed --committed--> see `lockstep_primary`
+//!      '----------------------------'-----------------------'--successor removed--> the guest resumes
 //! ```
 //! The current secondary needs no copy. Once paused, the guest resumes only after a commit: otherwise the old
 //! secondary's acknowledgements could release output while another node is entitled to take over.

@@ -193,7 +193,7 @@ impl RunningRole {
 
     /// Decides what happens to the guest that this node runs. This part covers the ways to lose it: another owner, a
     /// failed resume, a failed machine or an exiting daemon. `exit_reason` is set if the machine or its guest has
-    /// failed; `core.keeping` means that the daemon keeps its guests for its next incarnation.
+    /// failed; `core.keeps_guests_on_exit` means that the daemon keeps its guests for its next incarnation.
     pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
         // A change of the pair raises the generation, which must not be mistaken for a loss of ownership below.
         self.follow_generation(core);
@@ -247,8 +247,8 @@ impl RunningRole {
     }
 
     /// The rest of a step, once it is settled that the guest neither goes to its secondary nor is released as exited.
-    /// `core.keeping` means that the daemon is exiting and keeps its guests. Here, a guest is kept only once it is
-    /// neither migrating nor paired.
+    /// `core.keeps_guests_on_exit` means that the daemon is exiting and keeps its guests. Here, a guest is kept only
+    /// once it is neither migrating nor paired.
     fn step_live_guest(mut self, core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor) -> RoleTransition {
         let is_paused = self.lease_pause == Some(ExpiredLeasePause::Paused);
         // A guest that is already paused is kept as it is, unless it was taken over and has not run yet: the next
@@ -268,7 +268,7 @@ impl RunningRole {
             fx.push(VmEffect::AnnounceNics);
         }
         self.report_arrival(core, fx, record);
-        // Not before the guest runs: after a takeover, `Leased` lets the former primary discard its copy.
+        // Not before the guest runs: after a takeover, `CommitToLease` lets the former primary discard its copy.
         if self.resumed {
             self.pairing.reconcile(core, fx, record, self.generation);
             core.commit_to_lease(fx, record, self.generation);
@@ -361,7 +361,7 @@ impl RunningRole {
         // Retrying is for the last copy. A secondary with the same guest takes over instead.
         let has_secondary = self.promoted && record.protecting_pair().is_some();
         if !self.has_run && !has_secondary && self.resume_deadline.is_some_and(|until| core.now < until) {
-            // This state makes `pause_without_lease` resume the guest at the `retry` time, after a fresh confirmation.
+            // This state makes `pause_without_lease` resume the guest at `retry_at`, after a fresh confirmation.
             self.lease_pause = Some(ExpiredLeasePause::Paused);
             self.retry_at = Some(core.now + core.timeouts.start_backoff_ms);
         } else {
@@ -463,7 +463,7 @@ impl RunningRole {
     /// The successor that this node proposed has become the owner. This node becomes its secondary if the new pair
     /// names it and its copy is still of use. Returns `None` if the VM was lost in another way.
     fn on_pair_changed(&self, core: &mut VmCore, fx: &mut Effects) -> Option<RoleTransition> {
-        // Unless this node has proposed a new pair (`Regroup`), the loss of ownership has another cause.
+        // Unless this node has proposed a new pair (`PromoteSuccessor`), the loss of ownership has another cause.
         if !self.pairing.may_have_new_pair() {
             return None;
         }

@@ -129,7 +129,8 @@ impl SecondaryRole {
     }
 
     /// Keeps the copy of a lockstep secondary or successor while the log lists it, and takes over if the primary is
-    /// suspected to be lost. `self.op` names the pair or succession; `protects` means that the log allows a takeover.
+    /// suspected to be lost. `self.op` names the pair or succession; `is_protecting` means that the log allows a
+    /// takeover.
     pub(crate) fn step(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
         let me = core.me;
         let Some(record) = core.view.vm.clone() else { return self.leave(core, fx, "the VM was deleted") };
@@ -261,8 +262,9 @@ impl SecondaryRole {
                     self.takeover_marker = TakeoverMarker::Requested;
                     fx.push(VmEffect::CommitToTakeOver { op: self.op });
                 }
-                // The disk failed, so the log stands in for the marker: `Leased` ends the takeover there. The former
-                // primary then discards its copy slightly early, but it may be gone, leaving this as the last copy.
+                // The disk failed, so the log stands in for the marker: `CommitToLease` ends the takeover there. The
+                // former primary then discards its copy slightly early, but it may be gone, leaving this as the last
+                // copy.
                 TakeoverMarker::Unwritable => core.commit_to_lease(fx, record, record.generation),
                 TakeoverMarker::Requested | TakeoverMarker::Written => {}
             }

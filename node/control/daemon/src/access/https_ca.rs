@@ -19,7 +19,7 @@ pub(crate) const NAMES_MAX: usize = 32;
 
 /// The CA certificate. The first call commits it.
 pub(crate) async fn certificate(service: &CaKeyService) -> Result<Vec<u8>, ApiError> {
-    // `authority` is the certificate of the CA for HTTPS. Only a node with the cluster's CA key can produce it.
+    // `ca_certificate` belongs to the CA for HTTPS. Only a node with the cluster's CA key can produce it.
     if service.cluster.applied().access.ca_certificate.is_empty() {
         let certificate = query_key_holders(service, || ask::HttpsCaCertificate).await.map_err(|error| {
             ApiError::new(ErrorCode::NodeUnreachable, error.to_string())

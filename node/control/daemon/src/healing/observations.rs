@@ -57,7 +57,7 @@ impl HealingService {
         }
 
         let down = seen.down();
-        // `volume.set` is the in-sync set. A replica on a host that is down needs no query: its cause is known.
+        // `volume.in_sync` is the in-sync set. A replica on a host that is down needs no query: its cause is known.
         let is_behind = |volume: &&Volume| {
             let mut outside = volume.replicas.keys().filter(|id| !volume.in_sync.contains(id));
             outside.any(|id| state.node_of_replica(volume, *id).is_some_and(|node| !down.contains(&node)))

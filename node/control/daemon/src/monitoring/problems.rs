@@ -330,7 +330,8 @@ fn restart_capacity(state: &ClusterState, down: &DownNodes) -> (Vec<Problem>, Ve
     // The reason, the nodes whose loss would be too much, and the VMs that could not restart.
     let mut losses: Vec<(String, Vec<&str>, BTreeSet<&str>)> = Vec::new();
     for node in state.nodes.values().filter(|node| !down.contains(&node.id)) {
-        // Simulates the loss of this node. `loss.down` has the VMs that would find no other host, each with the reason.
+        // Simulates the loss of this node. `loss.stays_down` has the VMs that would find no other host, each with the
+        // reason.
         let loss = scheduler.plan_failover(node.id);
         let Some((_, detail)) = loss.stays_down.first() else { continue };
         let vms = loss.stays_down.iter().filter_map(|(vm, _)| state.vms.get(vm)).map(|vm| vm.spec.name.as_str());

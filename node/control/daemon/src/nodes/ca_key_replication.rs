@@ -65,7 +65,7 @@ impl NodeService {
             return Err(ApiError::new(ErrorCode::NodeIsWitness, message).node(self.cluster.identity.name()).hint(hint));
         }
 
-        // `authority` means that the node has the key already.
+        // `holds_ca_key` means that the node has the key already.
         if !node.holds_ca_key {
             let holder = choose_sender(&state)?;
             self.peers.ca_key_command(holder, ask::SendCaKey(node.id), "copy the CA key").await?;

@@ -57,8 +57,8 @@ impl NodeService {
         let Some(shutdown) = &state.shutdowns.cluster else { return Ok(()) };
         match shutdown.phase {
             ShutdownPhase::Requested { .. } => {
-                // VMs of high priority start first, and the leader continues with the others. `after` makes the log
-                // refuse this if the shutdown has changed meanwhile.
+                // VMs of high priority start first, and the leader continues with the others. `expected_phase_id` makes
+                // the log refuse this if the shutdown has changed meanwhile.
                 let command =
                     Command::ResumeVms { expected_phase_id: shutdown.id, priority: Some(VmPlacementPriority::High) };
                 self.cluster.propose(command).await.map(drop)

@@ -397,7 +397,7 @@ fn volume_loss(state: &ClusterState, volume: &Volume, gone: &BTreeSet<NodeId>) -
     let mut lost_in_sync = Vec::new();
     let mut surviving_stale = Vec::new();
     for (id, replica) in &volume.replicas {
-        // A replica that is `is_filling` was added empty and has never been in sync.
+        // `is_filling` marks a replica that was added empty and has never been in sync.
         if !replica.is_healthy() || replica.is_filling {
             continue;
         }

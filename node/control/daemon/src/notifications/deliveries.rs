@@ -157,8 +157,8 @@ async fn send_due(
         deferred.push(message, now());
     }
 
-    // The cursor, `delivered`, is the number of the last event that this channel has dealt with. The outbox decides
-    // when the next message is due, and how many events it carries.
+    // The cursor, `last_delivered_event`, is the number of the last event that this channel has dealt with. The outbox
+    // decides when the next message is due, and how many events it carries.
     let mut items = message::pending(state, channel.last_delivered_event);
     let Some(count) = outbox.due(items.len(), now()) else {
         // Keeps the cursor among the retained events.

@@ -93,7 +93,8 @@ pub(crate) fn volume_problem(
 
 /// The location of the reachable replica that was in sync last, and so lacks the fewest writes.
 fn newest_stale_copy(state: &ClusterState, volume: &Volume, down: &DownNodes) -> Option<String> {
-    // A `is_filling` replica was added empty and has never been in sync, so it is no complete copy of any moment.
+    // `is_filling` marks a replica that was added empty and has never been in sync, so it is no complete copy of any
+    // moment.
     let behind = volume.replicas.iter().filter(|(id, replica)| {
         !volume.in_sync.contains(id)
             && !replica.is_filling

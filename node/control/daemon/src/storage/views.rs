@@ -173,7 +173,7 @@ fn replica_view(
 pub(super) fn left_sync_at(state: &ClusterState, volume: &Volume, id: ReplicaId) -> Option<u64> {
     let replica = volume.replicas.get(&id)?;
     if replica.degraded_since.is_some() {
-        // A `is_filling` replica was added empty, and has never been in the set.
+        // `is_filling` marks a replica that was added empty, and has never been in the set.
         let was_in_sync = replica.is_created && !replica.is_filling;
         return if was_in_sync { replica.degraded_since } else { None };
     }

@@ -52,7 +52,7 @@ impl VmService {
             && state.migration_swaps_roles(vm, secondary.node)
         {
             // Skips the checks of a user's migration: the secondary may take the VM regardless of affinity rules.
-            // `MigrateVm::to("")` only supplies the default options. No volume migrates `migrating_volumes`: the
+            // `MigrateVm::to("")` only supplies the default options. `migrating_volumes` is empty: the
             // secondary has replicas.
             let MigrateVm { blackout_ms_max, bandwidth, allow_throttle: may_throttle, warm, .. } = MigrateVm::to("");
             let options = MigrationOptions { blackout_ms_max, bandwidth, may_throttle, pause_throughout: warm };

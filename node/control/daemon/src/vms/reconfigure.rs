@@ -119,7 +119,7 @@ impl VmService {
             return Err(ApiError::new(ErrorCode::NodeDown, problem.what).about(problem.subjects).hint(problem.todo));
         }
 
-        // Pending settings (`next`) take effect now. The guest is not stopped if it could not start with them.
+        // Pending settings (`next_spec`) take effect now. The guest is not stopped if it could not start with them.
         self.check_restartable(vm, vm.next_spec.as_deref().unwrap_or(&vm.spec)).await?;
         self.cluster.propose(VmCommand::Reboot { vm: vm.id, force: request.force }.into()).await?;
         self.vm_view_by_name(name).await
@@ -159,7 +159,7 @@ impl VmService {
         conditional: bool,
     ) -> Result<ValidatedVmUpdate, ApiError> {
         check_host_paths(request.kernel.iter().chain(&request.initrd))?;
-        // A running VM collects changes in `next` until its restart, and this change builds on them.
+        // A running VM collects changes in `next_spec` until its restart, and this change builds on them.
         let current = vm.next_spec.as_deref().unwrap_or(&vm.spec);
         let uefi = is_uefi(current, &request);
         let tpm = has_tpm(current, &request);

@@ -447,7 +447,7 @@ impl Mirror {
     /// A replica has sent a digest.
     pub(super) fn on_digest(&mut self, tag: ReplicaOpTag, digest: DiskRangeDigest, fx: &mut Vec<MirrorEffect>) {
         // An unknown tag was aborted. `Detached` marks the request for an abandoned piece: it still has to leave
-        // `pending`, and `finish_digest` then ignores it.
+        // `pending_ops`, and `finish_digest` then ignores it.
         if let Some(&PendingReplicaOp { replica, purpose, .. }) = self.pending_ops.get(&tag)
             && matches!(purpose, ReplicaOpPurpose::Digest | ReplicaOpPurpose::Detached)
         {

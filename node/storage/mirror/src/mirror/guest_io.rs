@@ -589,7 +589,7 @@ impl Mirror {
         let member_lacks_data =
             self.peers.iter().any(|(id, peer)| self.members.contains(id) && !peer.missing.is_empty());
         // `has_flushed_once` is false until the first complete flush, since an earlier writer may have left unflushed
-        // data. `stable_clock` counts the changes that a flush has covered, and `now()` all that have ended.
+        // data. `stable_clock` counts the changes that a flush has covered, and `change_clock()` all that have ended.
         let is_stable = self.has_flushed_once && self.stable_clock == self.hot_extents.change_clock();
         is_stable && !is_writing && !member_lacks_data && self.copies.is_empty()
     }
