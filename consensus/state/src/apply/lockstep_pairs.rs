@@ -18,7 +18,7 @@
 //! guest, and no pair or migration starts:
 //!
 //! ```text
-//!   TakeOver, + 1 ---> taken ---> CommitToLease                                              the new owner runs the guest
+//!   TakeOver, + 1 ---> taken ---> CommitToLease                                              it runs at the secondary
 //!                        '------> HandBack ---> ResumeKeptGuest by the previous owner, + 1   it never ran there
 //! ```
 
