@@ -2,7 +2,7 @@
 //!
 //! Level-triggered: it compares the nodes in the applied state with openraft's membership and takes one step at a time
 //! until they agree. If a leader dies halfway, the next one continues. Nodes become learners on joining;
-//! [`voter_selection`](crate::voter_selection) selects the voters; removed nodes are dropped once they no longer vote.
+//! [`voter_selection`] selects the voters; removed nodes are dropped once they no longer vote.
 //! A node is promoted only when it is caught up and responsive: an absent voter would count against every majority.
 
 use std::{collections::BTreeMap, collections::BTreeSet, time::Duration};

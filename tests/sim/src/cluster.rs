@@ -5,7 +5,7 @@
 //! the *safety phase*, users keep migrating one VM per protection mode. Meanwhile nodes crash, lose power, restart
 //! gracefully, are isolated or die permanently; links break in one or both directions, and hold, delay or drop
 //! datagrams; logs fail or are slow; wall clocks jump; machines die. One host may join and another leave, and the
-//! initial nodes may start on an older version. The rules are checked on every step ([`crate::Failure`] names the
+//! initial nodes may start on an older version. The rules are checked on every step ([`crate::SimFailure`] names the
 //! violated one). In the *liveness phase* faults stop. Within [`CONVERGE_TIMEOUT`] every VM must run on exactly one
 //! node with its gate open and be protected again, even if one host stays dead; only an unprotected VM may wait for
 //! that host. All nodes must have the same state, including everything acknowledged to the user.

@@ -1,5 +1,5 @@
-//! A mirrored volume under faults: the real [`pollux_mirror::Mirror`], [`pollux_mirror::Marks`] of three replicas and
-//! [`pollux_mirror::resync_plan`], single-threaded, in simulated time.
+//! A mirrored volume under faults: the real [`pollux_mirror::Mirror`], the dirty bitmaps of three replicas and
+//! [`pollux_mirror::plan_resync`], single-threaded, in simulated time.
 //!
 //! ```text
 //!   guest model --- requests ---> Mirror --- I/O ----> link model ---> store model: bitmap, log, and a disk that loses

@@ -15,7 +15,7 @@
 //! zero) and body: the connection's own integrity check ends where its bytes are copied out, and a flipped bit in a
 //! guest's memory is fatal.
 //!
-//! [`PageEncoder`] gathers pages in the buffer from which they are sent. [`decode`] trusts nothing: every number is
+//! [`PageEncoder`] gathers pages in the buffer from which they are sent. [`decode()`] trusts nothing: every number is
 //! checked against the limits, the guest's size and the actual length, and nothing is allocated beyond one frame.
 
 mod decode;

@@ -1,4 +1,4 @@
-//! The API's routes: those of the [verb table](crate::verbs), and the special cases.
+//! The API's routes: those of the [verb table](crate::endpoint_table), and the special cases.
 
 use std::sync::{Arc, LazyLock};
 

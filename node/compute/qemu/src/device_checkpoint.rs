@@ -10,9 +10,9 @@
 //! If QEMU does not report the block addresses (before 8.0), or its memory cannot be read, every checkpoint is a full
 //! state.
 //!
-//! To keep command parsing out of the pause, all three commands are sent ahead ([`crate::Qmp::send_ahead`]): `stop` and
-//! the save while the guest runs, `cont` during the save. A monitor reads one command at a time, so the save has its
-//! own.
+//! To keep command parsing out of the pause, all three commands are sent ahead ([`crate::QmpClient::send_ahead`]):
+//! `stop` and the save while the guest runs, `cont` during the save. A monitor reads one command at a time, so the save
+//! has its own.
 
 use std::{
     fs::File,

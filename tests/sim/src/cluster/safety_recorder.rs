@@ -1,4 +1,4 @@
-//! Observes a simulated cluster from outside and checks the [rules].
+//! Observes a simulated cluster from outside and checks the safety rules.
 //!
 //! Shared by the entire run: nodes report every state they apply, and machines every frame they send. It records the
 //! first violation, the milestones reached and the tail of the trace.

@@ -1,4 +1,4 @@
-//! The daemon model: startup and applying the log. For shutdown see [`super::shutdown`].
+//! The daemon model: startup and applying the log. For shutdown see [`super::daemon_exit`].
 //!
 //! The real shell shares three duties: no core exists before the incarnation is committed; a daemon exits when it sees
 //! a later incarnation of its node; a core is dropped only when it is idle and its VM no longer involves the node.

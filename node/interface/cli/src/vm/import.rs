@@ -42,7 +42,7 @@ const UNKNOWN_BYTES: u64 = 1 << 20;
 #[derive(Debug, Default, Args)]
 pub(crate) struct ImportVmArgs {
     /// An OVA, OVF or VMX file, a libvirt XML, a Proxmox .conf, or a disk image; on this machine, or as
-    /// ssh://[USER@]HOST/PATH.
+    /// `ssh://[USER@]HOST/PATH`.
     #[arg(value_name = "SOURCE")]
     source: String,
     /// Name of the new VM [default: from its old name].

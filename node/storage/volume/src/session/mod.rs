@@ -7,10 +7,10 @@
 //!                            <========= replies, with data read ======
 //! ```
 //!
-//! [`frames`] is the pure protocol. The volume's task drives [`RemoteReplica`], and the stream's task drives [`serve`];
-//! there are no others. Everything is bounded: the volume has its own limits, and the replica's side stops reading at
-//! [`REQUESTS_IN_FLIGHT_MAX`] or [`BYTES_IN_FLIGHT_MAX`], so that the stream's window fills. The session ends with its
-//! stream, however that ends. Started requests are completed, and the next session waits for them.
+//! [`frames`] is the pure protocol. The volume's task drives [`RemoteReplica`], and the stream's task drives
+//! [`serve()`]; there are no others. Everything is bounded: the volume has its own limits, and the replica's side stops
+//! reading at [`REQUESTS_IN_FLIGHT_MAX`] or [`BYTES_IN_FLIGHT_MAX`], so that the stream's window fills. The session
+//! ends with its stream, however that ends. Started requests are completed, and the next session waits for them.
 
 mod frame_writer;
 pub(crate) mod frames;
