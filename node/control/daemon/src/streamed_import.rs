@@ -12,7 +12,7 @@ use pollux_state::{
 
 use crate::{
     api_errors::refusal_error,
-    creation::{DiskSource, JobOutline, NewVm, NewVolume, PlannedVm},
+    creation::{NewVolumeSource, JobOutline, NewVm, NewVolume, PlannedVm},
     services::TransferService,
     storage::{
         find_pool_ids,
@@ -128,7 +128,7 @@ impl TransferService {
         let mut volumes = Vec::new();
         for (name, StreamedDisk { size_bytes, serial }) in disks {
             let size = size_bytes.max(*VOLUME_BYTES.start());
-            let source = DiskSource::Stream { bytes: size_bytes };
+            let source = NewVolumeSource::Stream { bytes: size_bytes };
             volumes.push(NewVolume { name, size, pools: pools.clone(), serial, source });
         }
         Ok(volumes)

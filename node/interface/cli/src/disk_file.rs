@@ -17,14 +17,14 @@ use crate::{
 };
 
 /// A disk that is ready for the request that imports it.
-pub(crate) struct DiskFile {
+pub(crate) struct PreparedDisk {
     /// For the request: the file on the node, or else the name of the streamed disk.
     pub(crate) path: String,
     /// The disk, if this program has to send it.
     pub(crate) streamed: Option<OpenDisk>,
 }
 
-impl DiskFile {
+impl PreparedDisk {
     /// Opens the disk at the absolute `path`, or uploads its only file if the node is remote.
     pub(crate) async fn prepare(
         client: &ApiClient,

@@ -47,7 +47,7 @@ pub(crate) struct ArchivedFiles {
 }
 
 /// The first file of a disk.
-struct DiskFile {
+struct DiskEntry {
     whole: ArchiveEntry,
     /// The files that a manifest has to list: the whole file, or the chunks into which it is split.
     stored: Vec<ArchiveEntry>,
@@ -78,7 +78,7 @@ impl ReferencedFiles for ArchivedFiles {
     }
 }
 
-impl DiskFile {
+impl DiskEntry {
     fn unsplit(file: &ArchiveEntry) -> Self {
         Self { whole: file.clone(), stored: vec![file.clone()] }
     }
@@ -140,7 +140,7 @@ pub(crate) fn find_disk(archive: &FileSlice) -> Result<ArchivedDisk, ImageReadEr
 }
 
 /// Picks the disk: the one that the descriptor declares, or else the one that looks like a disk, or else an ISO image.
-fn only_disk(entries: &ArchiveEntries, descriptor: Option<&ArchiveEntry>) -> Result<DiskFile, ImageReadError> {
+fn only_disk(entries: &ArchiveEntries, descriptor: Option<&ArchiveEntry>) -> Result<DiskEntry, ImageReadError> {
     let mut disks = match descriptor {
         Some(descriptor) => declared_disks(entries, descriptor)?,
         None => Vec::new(),
@@ -149,7 +149,7 @@ fn only_disk(entries: &ArchiveEntries, descriptor: Option<&ArchiveEntry>) -> Res
         disks = guess_disks(entries)?;
     }
     if disks.is_empty() && descriptor.is_none() {
-        disks.extend(entries.find_unique("iso")?.map(DiskFile::unsplit));
+        disks.extend(entries.find_unique("iso")?.map(DiskEntry::unsplit));
     }
 
     // An extent or a backing file is a part of the disk that names it.
@@ -163,9 +163,9 @@ fn only_disk(entries: &ArchiveEntries, descriptor: Option<&ArchiveEntry>) -> Res
 }
 
 /// The files that the OVF descriptor declares as disks. Some exporters list ISO images among them.
-fn declared_disks(entries: &ArchiveEntries, descriptor: &ArchiveEntry) -> Result<Vec<DiskFile>, ImageReadError> {
+fn declared_disks(entries: &ArchiveEntries, descriptor: &ArchiveEntry) -> Result<Vec<DiskEntry>, ImageReadError> {
     let invalid = |reason| ImageRefusal::Ovf { name: descriptor.name.clone(), reason };
-    let mut disks: Vec<DiskFile> = Vec::new();
+    let mut disks: Vec<DiskEntry> = Vec::new();
     for href in ovf::disk_files(&descriptor.text()?).map_err(invalid)? {
         if tar_entries::has_extension(&href, "iso") {
             continue;
@@ -180,14 +180,14 @@ fn declared_disks(entries: &ArchiveEntries, descriptor: &ArchiveEntry) -> Result
 }
 
 /// Finds the file that the descriptor calls `href`, or else its chunks.
-fn declared_file(entries: &ArchiveEntries, descriptor: &ArchiveEntry, href: &str) -> Result<DiskFile, ImageRefusal> {
+fn declared_file(entries: &ArchiveEntries, descriptor: &ArchiveEntry, href: &str) -> Result<DiskEntry, ImageRefusal> {
     // It should be a URL, but not every exporter escapes it.
     let unescaped = percent_decode_str(href).decode_utf8_lossy();
     let names = [href, &unescaped];
     let find = |suffix: &str| names.iter().find_map(|name| entries.find(&descriptor.name, &format!("{name}{suffix}")));
     let missing = |suffix: &str| ImageRefusal::MissingDisk { name: tar_entries::normalise(&unescaped) + suffix };
     if let Some(file) = find("") {
-        return Ok(DiskFile::unsplit(file));
+        return Ok(DiskEntry::unsplit(file));
     }
 
     let chunk_suffix = |number: usize| format!(".{number:09}");
@@ -200,11 +200,11 @@ fn declared_file(entries: &ArchiveEntries, descriptor: &ArchiveEntry, href: &str
 
     let name = first.name.trim_end_matches(&chunk_suffix(0)).to_owned();
     let data = FileSlice::joined(chunks.iter().map(|chunk| chunk.data.clone()).collect());
-    Ok(DiskFile { whole: ArchiveEntry { name, data }, stored: chunks })
+    Ok(DiskEntry { whole: ArchiveEntry { name, data }, stored: chunks })
 }
 
 /// The files that are disks by their content or by their name, as in `system.vmdk.gz`.
-fn guess_disks(entries: &ArchiveEntries) -> Result<Vec<DiskFile>, ImageReadError> {
+fn guess_disks(entries: &ArchiveEntries) -> Result<Vec<DiskEntry>, ImageReadError> {
     let mut disks = Vec::new();
     for entry in entries.iter() {
         let ends_in_any =
@@ -224,16 +224,16 @@ fn guess_disks(entries: &ArchiveEntries) -> Result<Vec<DiskFile>, ImageReadError
             Err(error) => return Err(error),
         };
         if is_disk {
-            disks.push(DiskFile::unsplit(entry));
+            disks.push(DiskEntry::unsplit(entry));
         }
     }
     Ok(disks)
 }
 
 /// The names of the archive's files that one of `disks` refers to.
-fn referenced_names(entries: &ArchiveEntries, disks: &[DiskFile]) -> Result<Vec<String>, ImageReadError> {
+fn referenced_names(entries: &ArchiveEntries, disks: &[DiskEntry]) -> Result<Vec<String>, ImageReadError> {
     let mut names = Vec::new();
-    for DiskFile { whole, .. } in disks {
+    for DiskEntry { whole, .. } in disks {
         // A descriptor can list thousands of files, but the archive does not have them.
         for reference in references(&whole.data.head(HEAD_BYTES)?).into_iter().take(FILES_MAX) {
             let (Reference::Parent(name) | Reference::Extent(name)) = &reference;

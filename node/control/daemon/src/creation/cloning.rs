@@ -12,7 +12,7 @@ use pollux_state::{
 };
 use tokio::time::Instant;
 
-use super::{DiskSource, NewVolume};
+use super::{NewVolumeSource, NewVolume};
 use crate::{
     api_errors::{hold_error, refusal_error},
     services::CreationService,
@@ -39,7 +39,7 @@ impl NewVolume {
                 "the disk in the image has {least} bytes, more than the {size} that were given"
             )));
         }
-        Ok(Self::new(name, size, pools, DiskSource::Image(of)))
+        Ok(Self::new(name, size, pools, NewVolumeSource::Image(of)))
     }
 }
 

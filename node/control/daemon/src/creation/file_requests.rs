@@ -7,7 +7,7 @@ use pollux_api::{
 use pollux_image::ImageRefusal;
 use pollux_state::{ClusterState, validation::check_name};
 
-use super::{DiskSource, JobOutline, NewVm, NewVolume, image_file::volume_size};
+use super::{NewVolumeSource, JobOutline, NewVm, NewVolume, image_file::volume_size};
 use crate::{
     api_errors::refusal_error,
     services::TransferService,
@@ -56,7 +56,7 @@ impl TransferService {
         if let Some((path, name)) = seed.zip(seed_name.as_deref()) {
             let file = ImportVolume { format: Some(ImageFormat::Raw), ..whole_file(path, &pools) };
             let mut seed = self.imported_volume(&state, name, file).await?;
-            if let DiskSource::File(file) = &mut seed.source {
+            if let NewVolumeSource::File(file) = &mut seed.source {
                 file.reports_progress = false;
             }
             volumes.insert(0, seed);
@@ -87,10 +87,10 @@ impl TransferService {
         if let Some(bytes) = request.streamed_bytes {
             check_streamed(&request, bytes)?;
             let size = volume_size(&request, bytes)?;
-            return Ok(NewVolume::new(name.to_owned(), size, pools, DiskSource::Stream { bytes }));
+            return Ok(NewVolume::new(name.to_owned(), size, pools, NewVolumeSource::Stream { bytes }));
         }
         let file = Box::new(Box::pin(self.creation.open_file(request)).await?);
-        Ok(NewVolume::new(name.to_owned(), file.planned_size()?, pools, DiskSource::File(file)))
+        Ok(NewVolume::new(name.to_owned(), file.planned_size()?, pools, NewVolumeSource::File(file)))
     }
 }
 

@@ -23,7 +23,7 @@ use pollux_state::{
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{CreationJob, DiskSource, NewVolume};
+use super::{CreationJob, NewVolumeSource, NewVolume};
 use crate::{
     api_errors::{hold_error, refusal_error},
     host_paths::check_host_paths,
@@ -42,7 +42,7 @@ const CHANGES_MAX: usize = 366;
 const APPLYING: &str = "applying";
 
 /// An open file that has passed all checks that do not read all of it.
-pub(crate) struct ImageFile {
+pub(crate) struct FileImport {
     request: ImportVolume,
     disk: FileDisk,
     /// Incremental exports that are applied on top of the disk.
@@ -56,7 +56,7 @@ enum FileDisk {
     Inspected(InspectedImage),
 }
 
-impl ImageFile {
+impl FileImport {
     /// Approximate number of bytes to read.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes_with_changes(match &self.disk {
@@ -86,7 +86,7 @@ impl ImageFile {
 
 impl CreationService {
     /// Opens the files of an import, in the requested format or a detected one.
-    pub(super) async fn open_file(&self, request: ImportVolume) -> Result<ImageFile, ApiError> {
+    pub(super) async fn open_file(&self, request: ImportVolume) -> Result<FileImport, ApiError> {
         let path = resolve_file(self, &request.path)?;
         let format = request.format;
         let source = blocking(move || match format {
@@ -104,7 +104,7 @@ impl CreationService {
             FileDisk::Inspected(self.inspect(source, &request).await?)
         };
         let changes = changes(self, &request).await?;
-        Ok(ImageFile { request, disk, changes, reports_progress: true })
+        Ok(FileImport { request, disk, changes, reports_progress: true })
     }
 
     async fn inspect(&self, source: SourceImage, request: &ImportVolume) -> Result<InspectedImage, ApiError> {
@@ -114,7 +114,7 @@ impl CreationService {
     /// Creates and fills a volume. Uploaded and unpacked files are deleted afterwards, whatever the result.
     pub(super) async fn import_file(
         &self,
-        file: &ImageFile,
+        file: &FileImport,
         volume: &NewVolume,
         job: &CreationJob,
         journal: &mut VmCreationJournal,
@@ -163,7 +163,7 @@ impl CreationService {
     async fn create_from(
         &self,
         image: InspectedImage,
-        file: &ImageFile,
+        file: &FileImport,
         planned: &NewVolume,
         job: &CreationJob,
         journal: &mut VmCreationJournal,
@@ -179,7 +179,7 @@ impl CreationService {
         }
         let image = image.check_complete().await.map_err(convert_error)?;
 
-        let empty = NewVolume::new(planned.name.clone(), size, planned.pools.clone(), DiskSource::Blank);
+        let empty = NewVolume::new(planned.name.clone(), size, planned.pools.clone(), NewVolumeSource::Blank);
         let volume = self.create_empty(&NewVolume { serial: planned.serial.clone(), ..empty }, journal).await?;
         let filling = async {
             let mut held = self.hold_new_volume(volume).await?;

@@ -10,7 +10,7 @@ use pollux_state::{
     limits::{CDROM_DRIVES, REPLICAS_MAX, SECTOR_BYTES},
 };
 
-use super::{DiskSource, NewVm, NewVolume, file_requests::whole_file};
+use super::{NewVolumeSource, NewVm, NewVolume, file_requests::whole_file};
 use crate::{
     services::TransferService,
     storage::{find_pool_ids, find_volume, transfers::durable_job::PendingJob, volume_names::check_name_free},
@@ -22,7 +22,7 @@ impl NewVolume {
         let default_size = if vm.windows { WINDOWS_DISK_BYTES_DEFAULT } else { INSTALL_DISK_BYTES_DEFAULT };
         let size = disk_bytes.unwrap_or(default_size);
         let size = size.checked_next_multiple_of(SECTOR_BYTES).unwrap_or(size);
-        Self::new(vm.name.clone(), size, pools, DiskSource::Blank)
+        Self::new(vm.name.clone(), size, pools, NewVolumeSource::Blank)
     }
 }
 

@@ -5,7 +5,7 @@ use pollux_http::caller::inherit_caller;
 use pollux_image::ImageConvertProgress;
 use tokio::sync::{oneshot, watch};
 
-use super::{DiskSource, NewVolume, PlannedVm};
+use super::{NewVolumeSource, NewVolume, PlannedVm};
 use crate::{
     jobs::{ContentStream, TransferProgress},
     services::{CreationService, TransferService},
@@ -33,11 +33,11 @@ impl JobOutline {
         let mut first_file_bytes = None;
         for volume in volumes {
             match &volume.source {
-                DiskSource::Stream { bytes } => *streamed_bytes.get_or_insert(0) += bytes,
-                DiskSource::File(file) if file.reports_progress => {
+                NewVolumeSource::Stream { bytes } => *streamed_bytes.get_or_insert(0) += bytes,
+                NewVolumeSource::File(file) if file.reports_progress => {
                     first_file_bytes.get_or_insert(file.bytes());
                 }
-                DiskSource::File(_) | DiskSource::Blank | DiskSource::Image(_) | DiskSource::Seed(_) => {}
+                NewVolumeSource::File(_) | NewVolumeSource::Blank | NewVolumeSource::Image(_) | NewVolumeSource::Seed(_) => {}
             }
         }
         // Streamed disks are counted together, and files one at a time.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   plan      try the volumes on a copy of the state -> check their pools -> validate the VM as if they existed
-//!   create    each volume from its DiskSource -> firmware and TPM volumes -> the VM
+//!   create    each volume from its NewVolumeSource -> firmware and TPM volumes -> the VM
 //! ```
 //!
 //! A route only turns its request into [`NewVolume`]s and a [`NewVm`]: [`file_requests`], [`installer_request`],
@@ -29,7 +29,7 @@ use pollux_state::{
     volume::VolumeHoldPurpose,
 };
 
-use self::image_file::ImageFile;
+use self::image_file::FileImport;
 pub(crate) use self::{
     job::{CreationJob, JobOutline},
     new_vm::{NewVm, PlannedVm},
@@ -44,7 +44,7 @@ use crate::{
 const FREE_PERCENT: u64 = 90;
 
 /// The origin of a new volume's content.
-pub(crate) enum DiskSource {
+pub(crate) enum NewVolumeSource {
     /// It has none.
     Blank,
     /// A volume of an image of the cluster, which is cloned.
@@ -52,7 +52,7 @@ pub(crate) enum DiskSource {
     /// A cloud-init disk that this daemon has built.
     Seed(Vec<u8>),
     /// A file of this host or an upload: a disk image, an ISO, or a client's cloud-init disk.
-    File(Box<ImageFile>),
+    File(Box<FileImport>),
     /// A disk of this size, which the client reads and sends (ADR 0058).
     Stream { bytes: u64 },
 }
@@ -64,11 +64,11 @@ pub(crate) struct NewVolume {
     pub(crate) size: u64,
     pub(crate) pools: Vec<PoolId>,
     pub(crate) serial: Option<String>,
-    pub(crate) source: DiskSource,
+    pub(crate) source: NewVolumeSource,
 }
 
 impl NewVolume {
-    pub(crate) fn new(name: String, size: u64, pools: Vec<PoolId>, source: DiskSource) -> Self {
+    pub(crate) fn new(name: String, size: u64, pools: Vec<PoolId>, source: NewVolumeSource) -> Self {
         Self { name, size, pools, serial: None, source }
     }
 
@@ -112,8 +112,8 @@ impl CreationService {
     async fn check_pools(&self, volume: &NewVolume) -> Result<(), ApiError> {
         pools::check_size(&self.volumes, &volume.pools, volume.size).await?;
         match volume.source {
-            DiskSource::File(_) | DiskSource::Stream { .. } => self.writable_bytes(&volume.pools).await.map(drop),
-            DiskSource::Blank | DiskSource::Image(_) | DiskSource::Seed(_) => Ok(()),
+            NewVolumeSource::File(_) | NewVolumeSource::Stream { .. } => self.writable_bytes(&volume.pools).await.map(drop),
+            NewVolumeSource::Blank | NewVolumeSource::Image(_) | NewVolumeSource::Seed(_) => Ok(()),
         }
     }
 
@@ -151,18 +151,18 @@ impl CreationService {
         let mut streamed = Vec::new();
         for volume in volumes {
             match &volume.source {
-                DiskSource::Blank => unfinished.push(self.create_empty(volume, journal).await?),
-                DiskSource::Image(image) => {
+                NewVolumeSource::Blank => unfinished.push(self.create_empty(volume, journal).await?),
+                NewVolumeSource::Image(image) => {
                     unfinished.push(Box::pin(self.begin_clone(*image, volume, journal)).await?);
                     has_clones = true;
                 }
-                DiskSource::Seed(content) => {
+                NewVolumeSource::Seed(content) => {
                     let id = self.create_empty(volume, journal).await?;
                     unfinished.push(id);
                     seeds.push((id, content.clone()));
                 }
-                DiskSource::File(file) => Box::pin(self.import_file(file, volume, job, journal)).await?,
-                DiskSource::Stream { bytes } => streamed.push((volume, *bytes)),
+                NewVolumeSource::File(file) => Box::pin(self.import_file(file, volume, job, journal)).await?,
+                NewVolumeSource::Stream { bytes } => streamed.push((volume, *bytes)),
             }
         }
 

@@ -10,7 +10,7 @@ use pollux_state::{ClusterState, id::PoolId, image::Image, vm::DiskRole};
 
 use super::{find_image, view};
 use crate::{
-    creation::{CreationJob, DiskSource, NewVm, NewVolume, PlannedVm},
+    creation::{CreationJob, NewVolumeSource, NewVm, NewVolume, PlannedVm},
     services::ImageService,
     storage::{
         find_pool_ids,
@@ -57,7 +57,7 @@ impl ImageService {
             self.cluster.reject_on_witness("write a cloud-init disk")?;
             let name = seed_name(state, &vm.name)?;
             let content = self.build_seed(&mut vm, settings)?;
-            disks.push(NewVolume::new(name, DISK_BYTES as u64, pools, DiskSource::Seed(content)));
+            disks.push(NewVolume::new(name, DISK_BYTES as u64, pools, NewVolumeSource::Seed(content)));
         }
         // The image's disks come first, because the VM boots from its first volume.
         vm.volumes.splice(..0, disks.iter().map(|disk| disk.name.clone()));

@@ -20,7 +20,7 @@ use pollux_http::client::ApiClient;
 use super::{cloud_init_seed, login_check};
 use crate::{
     CliContext,
-    disk_file::DiskFile,
+    disk_file::PreparedDisk,
     exit::{CliError, CliExit},
     output::note,
     pool_selection,
@@ -158,7 +158,7 @@ impl VmFromImagePlan {
         let seed = self.seed.as_deref().map(write_temp_file).transpose().map_err(|error| {
             CliError::new(CliExit::Internal, format!("cannot write the disk for cloud-init: {error}"))
         })?;
-        let file = Box::pin(DiskFile::prepare(client, self.image.path, self.image.format)).await?;
+        let file = Box::pin(PreparedDisk::prepare(client, self.image.path, self.image.format)).await?;
         let image = NewVmImageSource { streamed_bytes: file.streamed_bytes(), path: file.path, ..self.image };
         let mut request = ImportVm { vm, image, seed: None };
         if let Some(seed) = &seed {

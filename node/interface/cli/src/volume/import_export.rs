@@ -17,7 +17,7 @@ use pollux_vm_source::OpenDisk;
 use super::progress::{Polled, VolumeJobProgressView, wait_for_job};
 use crate::{
     CliContext,
-    disk_file::DiskFile,
+    disk_file::PreparedDisk,
     exit::{CliError, CliExit},
     output::{bytes, show},
     polling::unless_interrupted,
@@ -117,7 +117,7 @@ pub(crate) fn image_format(text: &str) -> Result<ImageFormat, CliError> {
 pub(super) async fn import(context: &CliContext, verb: ImportVolumeArgs) -> Result<(), CliError> {
     let client = &context.client;
     let pools = pool_selection::select_pools(client, &verb.pools).await?;
-    let file = Box::pin(DiskFile::prepare(client, absolute(&verb.from)?, verb.format)).await?;
+    let file = Box::pin(PreparedDisk::prepare(client, absolute(&verb.from)?, verb.format)).await?;
     if verb.detach && file.streamed.is_some() {
         let message = format!("{} consists of several files, which this program has to read to the end", file.path);
         return Err(CliError::usage(message).hint("omit --detach"));
