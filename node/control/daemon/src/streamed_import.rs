@@ -12,7 +12,7 @@ use pollux_state::{
 
 use crate::{
     api_errors::refusal_error,
-    creation::{NewVolumeSource, JobOutline, NewVm, NewVolume, PlannedVm},
+    creation::{JobOutline, NewVm, NewVolume, NewVolumeSource, PlannedVm},
     services::TransferService,
     storage::{
         find_pool_ids,

@@ -52,7 +52,12 @@ impl ImageSource {
     /// # Errors
     /// The disk is damaged, or cannot be read.
     pub async fn open_disk(self) -> Result<OpenDisk, ApiError> {
-        let disk = Box::pin(self.disk.open()).await.map_err(source_error)?;
+        let path = self.disk.path().to_owned();
+        let mut disk = Box::pin(self.disk.open()).await.map_err(source_error)?;
+        // The disk of an OVA is inside it.
+        if self.described.is_some() && !path.starts_with(&self.location) {
+            disk.warnings.insert(0, format!("{} is read as the disk of {}", path.display(), self.location));
+        }
         Box::pin(disk.verify()).await.map_err(source_error)?;
         Ok(disk)
     }

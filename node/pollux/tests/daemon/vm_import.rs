@@ -393,6 +393,34 @@ fn a_compressed_or_split_disk_is_checked_like_any_other() {
 }
 
 #[test]
+fn a_file_that_may_be_a_raw_disk_cannot_name_other_files() {
+    let cluster = TestCluster::with_pool();
+    let dir = cluster.dir().display();
+    shell(
+        cluster.dir(),
+        &format!(
+            "qemu-img create -q -f vmdk -o subformat=monolithicFlat web-disk1.vmdk 1M; cp web-disk1.vmdk descriptor.raw
+            qemu-img create -q -f qcow2 -F raw -b web-disk1-flat.vmdk overlay.img; cp overlay.img overlay
+            sed /disk2/d {DESCRIPTIONS}/web.ovf > web.ovf; cp web.ovf description.raw"
+        ),
+    );
+
+    for file in ["descriptor.raw", "overlay.img", "overlay", "description.raw"] {
+        for verb in ["volume import a --pool n1:fast --from", "image add a", "vm import"] {
+            cluster.run(&format!("{verb} {dir}/{file}")).failed(2, &["refers to other files", "--format raw"]);
+        }
+    }
+    cluster.assert_empty();
+
+    let notes = cluster.run(&format!("volume import a --pool n1:fast --from {dir}/web.ovf")).success().err;
+    assert!(notes.contains("web-disk1.vmdk is read") && notes.contains("web-disk1-flat.vmdk is read"), "{notes}");
+
+    shell(cluster.dir(), "sha256sum web.ovf *.vmdk > web.mf; echo damage | dd of=web-disk1-flat.vmdk conv=notrunc");
+    let damaged = cluster.run(&format!("volume import b --pool n1:fast --from {dir}/web.ovf"));
+    damaged.failed(2, &["web-disk1-flat.vmdk in it is damaged"]);
+}
+
+#[test]
 #[ignore = "slow: deploy/test --all"]
 fn disks_in_the_formats_of_qemu_img_are_read() {
     let cluster = TestCluster::with_pool();
@@ -418,7 +446,13 @@ fn disks_in_the_formats_of_qemu_img_are_read() {
 
     for (number, (script, files)) in scripts.into_iter().enumerate() {
         let name = format!("d{number}");
-        let file = format!("{name}.img");
+        // Only the extension of its format lets a file name others.
+        let extension = match files {
+            DiskFiles::One => "disk",
+            DiskFiles::Several if script.contains("vmdk") => "vmdk",
+            DiskFiles::Several => "qcow2",
+        };
+        let file = format!("{name}.{extension}");
         shell(cluster.dir(), &format!("disk={file}; {script}"));
         cluster.import(&file, &format!("--name {name}")).success();
         assert!(cluster.volume_content(&name) == content, "{script}");

@@ -18,6 +18,7 @@ use self::{
 use crate::{
     detect::{self, DetectedImage, is_tar},
     file_slice::{FileSlice, ImageReadError},
+    foreign_text::base_name,
     header::{HEAD_BYTES, ImageRefusal},
     import_source::ImportSourceError,
     layered::{NamedFile, ReferencedFiles},
@@ -37,17 +38,19 @@ pub(crate) struct ArchivedDisk {
     pub(crate) file: ArchiveEntry,
     /// The checksums that remain to be verified.
     pub(crate) checksums: Vec<OvaFileChecksum>,
+    manifest: Option<OvaManifest>,
     entries: ArchiveEntries,
 }
 
 /// The files of an archive, as if its path were a directory. No name leads out of it.
-pub(crate) struct ArchivedFiles {
+#[derive(Debug)]
+pub struct ArchivedFiles {
     path: PathBuf,
     entries: ArchiveEntries,
 }
 
 /// The first file of a disk.
-struct DiskEntry {
+struct DiskCandidate {
     whole: ArchiveEntry,
     /// The files that a manifest has to list: the whole file, or the chunks into which it is split.
     stored: Vec<ArchiveEntry>,
@@ -57,6 +60,40 @@ impl ArchivedDisk {
     /// The files that the disk may refer to. `path` is the archive.
     pub(crate) fn siblings(&self, path: &Path) -> ArchivedFiles {
         ArchivedFiles { path: path.to_owned(), entries: self.entries.clone() }
+    }
+
+    /// The checksum of one of its [siblings](Self::siblings), if the manifest lists that `file`.
+    pub(crate) fn checksum_of(&self, archive: &Path, file: &Path) -> Option<OvaFileChecksum> {
+        let entry = self.entries.iter().find(|entry| archive.join(&entry.name) == file)?;
+        self.manifest.as_ref()?.checksum(entry)
+    }
+}
+
+impl ArchivedFiles {
+    /// Lists a tar archive; `None` if `file` is not one. Blocks.
+    ///
+    /// # Errors
+    /// The archive is damaged, or over a limit.
+    pub fn read(file: &NamedFile) -> Result<Option<Self>, ImportSourceError> {
+        let list = || -> Result<_, ImageReadError> {
+            if !is_tar(&file.data.head(512)?) {
+                return Ok(None);
+            }
+            Ok(Some(Self { path: file.path.clone(), entries: ArchiveEntries::list(&file.data)? }))
+        };
+        list().map_err(|error| ImportSourceError::at(&file.path, error))
+    }
+
+    /// The path of the archive.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Its regular files.
+    #[must_use]
+    pub fn entries(&self) -> &[ArchiveEntry] {
+        &self.entries.files
     }
 }
 
@@ -78,28 +115,10 @@ impl ReferencedFiles for ArchivedFiles {
     }
 }
 
-impl DiskEntry {
+impl DiskCandidate {
     fn unsplit(file: &ArchiveEntry) -> Self {
         Self { whole: file.clone(), stored: vec![file.clone()] }
     }
-}
-
-fn base_name(name: &str) -> &str {
-    name.rsplit(['/', '\\']).next().unwrap_or(name)
-}
-
-/// The files in a tar archive; `None` if `file` is not one. Blocks.
-///
-/// # Errors
-/// The archive is damaged, or over a limit.
-pub fn archive_entries(path: &Path, file: &FileSlice) -> Result<Option<Vec<ArchiveEntry>>, ImportSourceError> {
-    let list = || -> Result<_, ImageReadError> {
-        if !is_tar(&file.head(512)?) {
-            return Ok(None);
-        }
-        Ok(Some(ArchiveEntries::list(file)?.iter().cloned().collect()))
-    };
-    list().map_err(|error| ImportSourceError::at(path, error))
 }
 
 /// Reads a file of an OVF package, and compares it with the `manifest`. Blocks.
@@ -128,6 +147,7 @@ pub(crate) fn find_disk(archive: &FileSlice) -> Result<ArchivedDisk, ImageReadEr
 
     // A manifest must cover the disk, but may leave out the descriptor.
     let mut checksums = Vec::new();
+    let mut found_manifest = None;
     if let Some(file) = entries.find_unique("mf")? {
         let manifest = OvaManifest::read(&entries, file)?;
         checksums.extend(descriptor.and_then(|descriptor| manifest.checksum(descriptor)));
@@ -135,12 +155,13 @@ pub(crate) fn find_disk(archive: &FileSlice) -> Result<ArchivedDisk, ImageReadEr
             let unlisted = || ImageRefusal::NotInManifest { manifest: file.name.clone(), name: stored.name.clone() };
             checksums.push(manifest.checksum(stored).ok_or_else(unlisted)?);
         }
+        found_manifest = Some(manifest);
     }
-    Ok(ArchivedDisk { file: disk.whole, checksums, entries })
+    Ok(ArchivedDisk { file: disk.whole, checksums, manifest: found_manifest, entries })
 }
 
 /// Picks the disk: the one that the descriptor declares, or else the one that looks like a disk, or else an ISO image.
-fn only_disk(entries: &ArchiveEntries, descriptor: Option<&ArchiveEntry>) -> Result<DiskEntry, ImageReadError> {
+fn only_disk(entries: &ArchiveEntries, descriptor: Option<&ArchiveEntry>) -> Result<DiskCandidate, ImageReadError> {
     let mut disks = match descriptor {
         Some(descriptor) => declared_disks(entries, descriptor)?,
         None => Vec::new(),
@@ -149,7 +170,7 @@ fn only_disk(entries: &ArchiveEntries, descriptor: Option<&ArchiveEntry>) -> Res
         disks = guess_disks(entries)?;
     }
     if disks.is_empty() && descriptor.is_none() {
-        disks.extend(entries.find_unique("iso")?.map(DiskEntry::unsplit));
+        disks.extend(entries.find_unique("iso")?.map(DiskCandidate::unsplit));
     }
 
     // An extent or a backing file is a part of the disk that names it.
@@ -163,9 +184,9 @@ fn only_disk(entries: &ArchiveEntries, descriptor: Option<&ArchiveEntry>) -> Res
 }
 
 /// The files that the OVF descriptor declares as disks. Some exporters list ISO images among them.
-fn declared_disks(entries: &ArchiveEntries, descriptor: &ArchiveEntry) -> Result<Vec<DiskEntry>, ImageReadError> {
+fn declared_disks(entries: &ArchiveEntries, descriptor: &ArchiveEntry) -> Result<Vec<DiskCandidate>, ImageReadError> {
     let invalid = |reason| ImageRefusal::Ovf { name: descriptor.name.clone(), reason };
-    let mut disks: Vec<DiskEntry> = Vec::new();
+    let mut disks: Vec<DiskCandidate> = Vec::new();
     for href in ovf::disk_files(&descriptor.text()?).map_err(invalid)? {
         if tar_entries::has_extension(&href, "iso") {
             continue;
@@ -180,14 +201,18 @@ fn declared_disks(entries: &ArchiveEntries, descriptor: &ArchiveEntry) -> Result
 }
 
 /// Finds the file that the descriptor calls `href`, or else its chunks.
-fn declared_file(entries: &ArchiveEntries, descriptor: &ArchiveEntry, href: &str) -> Result<DiskEntry, ImageRefusal> {
+fn declared_file(
+    entries: &ArchiveEntries,
+    descriptor: &ArchiveEntry,
+    href: &str,
+) -> Result<DiskCandidate, ImageRefusal> {
     // It should be a URL, but not every exporter escapes it.
     let unescaped = percent_decode_str(href).decode_utf8_lossy();
     let names = [href, &unescaped];
     let find = |suffix: &str| names.iter().find_map(|name| entries.find(&descriptor.name, &format!("{name}{suffix}")));
     let missing = |suffix: &str| ImageRefusal::MissingDisk { name: tar_entries::normalise(&unescaped) + suffix };
     if let Some(file) = find("") {
-        return Ok(DiskEntry::unsplit(file));
+        return Ok(DiskCandidate::unsplit(file));
     }
 
     let chunk_suffix = |number: usize| format!(".{number:09}");
@@ -200,11 +225,11 @@ fn declared_file(entries: &ArchiveEntries, descriptor: &ArchiveEntry, href: &str
 
     let name = first.name.trim_end_matches(&chunk_suffix(0)).to_owned();
     let data = FileSlice::joined(chunks.iter().map(|chunk| chunk.data.clone()).collect());
-    Ok(DiskEntry { whole: ArchiveEntry { name, data }, stored: chunks })
+    Ok(DiskCandidate { whole: ArchiveEntry { name, data }, stored: chunks })
 }
 
 /// The files that are disks by their content or by their name, as in `system.vmdk.gz`.
-fn guess_disks(entries: &ArchiveEntries) -> Result<Vec<DiskEntry>, ImageReadError> {
+fn guess_disks(entries: &ArchiveEntries) -> Result<Vec<DiskCandidate>, ImageReadError> {
     let mut disks = Vec::new();
     for entry in entries.iter() {
         let ends_in_any =
@@ -217,23 +242,23 @@ fn guess_disks(entries: &ArchiveEntries) -> Result<Vec<DiskEntry>, ImageReadErro
         let is_named_as_packed_disk = is_named_as_disk || ends_in_any(stem, &DISK_EXTENSIONS);
         let is_disk = match detect::recognise(&entry.data, &entry.data.head(HEAD_BYTES)?) {
             Ok(DetectedImage::Parsed(..) | DetectedImage::Other)
-            | Err(ImageReadError::Refused(ImageRefusal::TruncatedDisk { .. })) => true,
+            | Err(ImageReadError::Refused(ImageRefusal::TruncatedDisk { .. } | ImageRefusal::AmbiguousFormat)) => true,
             Ok(DetectedImage::Compressed) => is_named_as_packed_disk || entries.files.len() == 1,
             Err(ImageReadError::Refused(ImageRefusal::Unsupported { .. })) => is_named_as_packed_disk,
             Err(ImageReadError::Refused(_)) => is_named_as_disk,
             Err(error) => return Err(error),
         };
         if is_disk {
-            disks.push(DiskEntry::unsplit(entry));
+            disks.push(DiskCandidate::unsplit(entry));
         }
     }
     Ok(disks)
 }
 
 /// The names of the archive's files that one of `disks` refers to.
-fn referenced_names(entries: &ArchiveEntries, disks: &[DiskEntry]) -> Result<Vec<String>, ImageReadError> {
+fn referenced_names(entries: &ArchiveEntries, disks: &[DiskCandidate]) -> Result<Vec<String>, ImageReadError> {
     let mut names = Vec::new();
-    for DiskEntry { whole, .. } in disks {
+    for DiskCandidate { whole, .. } in disks {
         // A descriptor can list thousands of files, but the archive does not have them.
         for reference in references(&whole.data.head(HEAD_BYTES)?).into_iter().take(FILES_MAX) {
             let (Reference::Parent(name) | Reference::Extent(name)) = &reference;

@@ -5,7 +5,9 @@ use std::{
     io::{self, Read, Write as _},
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
-    process::Stdio,
+    process::{Child, Stdio},
+    sync::mpsc::{self, Receiver, RecvTimeoutError},
+    time::Duration,
 };
 
 use tokio_util::sync::CancellationToken;
@@ -86,17 +88,19 @@ pub fn is_compressed(path: &Path, file: &FileSlice) -> Result<bool, ImportSource
 /// # Errors
 /// The file is damaged or too large, the program is missing, or the directory would be nearly full.
 pub fn decompress(tool: &QemuImg, path: &Path, file: FileSlice) -> Result<FileSlice, ImageConvertError> {
-    decompress_into(tool, path, file, &mut TemporaryDirectory, &CancellationToken::new())
+    decompress_into(tool, path, file, &mut TemporaryDirectory, UNPACKED_BYTES_MAX, &CancellationToken::new())
 }
 
-/// Like [`decompress`], but into `space`. Gives up at `stop`.
+/// Like [`decompress`], but into `space`, and at most `bytes_max` bytes. Gives up at `stop`.
 pub(crate) fn decompress_into(
     tool: &QemuImg,
     path: &Path,
     file: FileSlice,
     space: &mut dyn UnpackSpace,
+    bytes_max: u64,
     stop: &CancellationToken,
 ) -> Result<FileSlice, ImageConvertError> {
+    let bytes_max = bytes_max.min(UNPACKED_BYTES_MAX);
     let refuse = |refusal| ImportSourceError::at(path, refusal);
     let unreadable = |error| ImportSourceError::at(path, error);
     let Some((program, package)) = program_for(&file).map_err(unreadable)? else { return Ok(file) };
@@ -112,14 +116,20 @@ pub(crate) fn decompress_into(
     let mut child = command.spawn().map_err(&failed)?;
     let (input, output) = child.stdin.take().zip(child.stdout.take()).expect("both are pipes");
 
-    let (fed, written) = std::thread::scope(|scope| {
+    let time_max = Duration::from_millis(tool.limits.time_ms);
+    let (fed, written, timed_out) = std::thread::scope(|scope| {
+        let (running, ended) = mpsc::sync_channel(0);
+        let child = &mut child;
+        let watching = scope.spawn(move || kill_after(child, time_max, &ended));
         let feeding = scope.spawn(|| feed(&file, input));
         // One byte more than the limit shows that the content exceeds it.
-        let limited = output.take(UNPACKED_BYTES_MAX + 1);
+        let limited = output.take(bytes_max + 1);
         // Closing the output ends the program, and so the thread.
         let written = write_sparse(limited, &unpacked, space, stop);
         let fed = feeding.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        (fed, written)
+        drop(running);
+        let timed_out = watching.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        (fed, written, timed_out)
     });
     let exit = child.wait_with_output().map_err(&failed)?;
 
@@ -131,13 +141,27 @@ pub(crate) fn decompress_into(
         }
         written => written.map_err(&failed)?,
     };
-    if bytes > UNPACKED_BYTES_MAX {
-        return Err(ImageConvertError::TooMuchData { max: UNPACKED_BYTES_MAX });
+    if bytes > bytes_max {
+        return Err(refuse(ImageRefusal::UnpacksTooLarge { max: bytes_max }).into());
+    }
+    if timed_out {
+        let reason = format!("it did not finish within {} s", time_max.as_secs());
+        return Err(failed(io::Error::new(io::ErrorKind::TimedOut, reason)));
     }
     if !exit.status.success() {
         return Err(refuse(ImageRefusal::Unreadable { message: one_line(&exit.stderr) }).into());
     }
     Ok(FileSlice::new(unpacked, bytes))
+}
+
+/// Kills `child` and returns true, unless the sender of `ended` is dropped within `time_max`.
+fn kill_after(child: &mut Child, time_max: Duration, ended: &Receiver<()>) -> bool {
+    let timed_out = ended.recv_timeout(time_max) == Err(RecvTimeoutError::Timeout);
+    if timed_out {
+        // It may have just exited.
+        let _ = child.kill();
+    }
+    timed_out
 }
 
 /// Fails only if the file cannot be read. A program that stops reading reports its reason itself.

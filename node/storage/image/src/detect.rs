@@ -114,22 +114,39 @@ pub(crate) fn other_format(file: &FileSlice, head: &[u8]) -> io::Result<Option<&
     if let Some((.., driver)) = OTHER_FORMATS.into_iter().find(|(at, magic, _)| has_magic(head, *at, magic)) {
         return Ok(Some(driver));
     }
-    // A DMG has its magic number in its last sector.
+    // The last sector of any other image may be its guest's.
+    let has_other_magic = head.starts_with(b"QFI\xfb")
+        || head.starts_with(b"KDMV")
+        || UNSUPPORTED.iter().any(|(magic, ..)| head.starts_with(magic))
+        || has_disk_signature(head);
+    Ok((!has_other_magic && has_dmg_trailer(file)?).then_some("dmg"))
+}
+
+/// A DMG has its magic number in its last sector.
+pub(crate) fn has_dmg_trailer(file: &FileSlice) -> io::Result<bool> {
     let mut trailer = [0; 4];
     file.read_at(&mut trailer, file.bytes.saturating_sub(SECTOR))?;
-    Ok((trailer == *b"koly").then_some("dmg"))
+    Ok(trailer == *b"koly")
+}
+
+fn has_disk_signature(head: &[u8]) -> bool {
+    DISK_SIGNATURES.iter().any(|(at, magic)| has_magic(head, *at, magic))
 }
 
 /// Recognises a non-archive file that begins with `head`.
 pub(crate) fn recognise(file: &FileSlice, head: &[u8]) -> Result<DetectedImage, ImageReadError> {
-    if decompressor(head).is_some() {
-        return Ok(DetectedImage::Compressed);
-    }
-    if vmdk_descriptor::is_descriptor(head) || other_format(file, head)?.is_some() {
-        return Ok(DetectedImage::Other);
-    }
-    let (format, image) = disk_format(file.clone(), head)?;
-    Ok(DetectedImage::Parsed(format, image))
+    let detected = if decompressor(head).is_some() {
+        DetectedImage::Compressed
+    } else if vmdk_descriptor::is_descriptor(head) || other_format(file, head)?.is_some() {
+        DetectedImage::Other
+    } else {
+        let (format, image) = disk_format(file.clone(), head)?;
+        return Ok(DetectedImage::Parsed(format, image));
+    };
+
+    // The data of a small dynamic VHD begins so early that the signature of its disk can lie at one of our offsets.
+    let may_be_raw = file.bytes.is_multiple_of(SECTOR) && has_disk_signature(head) && !head.starts_with(b"conectix");
+    if may_be_raw { Err(ImageRefusal::AmbiguousFormat.into()) } else { Ok(detected) }
 }
 
 /// The format and image range of a raw, qcow2 or VMDK file that begins with `head`.
@@ -155,7 +172,7 @@ pub(crate) fn disk_format(file: FileSlice, head: &[u8]) -> Result<(DiskImageForm
     if has_magic(head, kernel_magic_at, kernel_magic) {
         return Err(unsupported("a Linux kernel", "boot a VM from it with `--kernel FILE`"));
     }
-    if !DISK_SIGNATURES.iter().any(|(at, magic)| has_magic(head, *at, magic)) {
+    if !has_disk_signature(head) {
         return Err(unrecognised(head));
     }
     match gpt_disk_size(head) {

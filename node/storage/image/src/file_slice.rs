@@ -69,7 +69,7 @@ impl FileSlice {
     /// The file that is split into these chunks.
     #[must_use]
     pub fn joined(chunks: Vec<Self>) -> Self {
-        let bytes = chunks.iter().map(Self::bytes).sum();
+        let bytes = chunks.iter().map(Self::bytes).fold(0, u64::saturating_add);
         Self::new(chunks, bytes)
     }
 

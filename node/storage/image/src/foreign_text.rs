@@ -1,5 +1,7 @@
 //! Text and file names as other systems write them. Pure.
 
+use std::path::Path;
+
 use encoding_rs::{Encoding, UTF_8, WINDOWS_1252};
 use unicode_normalization::UnicodeNormalization as _;
 
@@ -61,6 +63,19 @@ fn declared_encoding(bytes: &[u8]) -> Option<&'static Encoding> {
 #[must_use]
 pub fn is_same_file_name(one: &str, other: &str) -> bool {
     one.to_lowercase().nfd().eq(other.to_lowercase().nfd())
+}
+
+/// The last part of a name that a description or an image has.
+#[must_use]
+pub fn base_name(name: &str) -> &str {
+    name.rsplit(['/', '\\']).next().unwrap_or(name)
+}
+
+/// True if `path` ends in one of these extensions, in any letter case.
+#[must_use]
+pub fn has_any_extension(path: &Path, extensions: &[&str]) -> bool {
+    let extension = path.extension().unwrap_or_default();
+    extensions.iter().any(|candidate| extension.eq_ignore_ascii_case(candidate))
 }
 
 #[cfg(test)]

@@ -216,6 +216,30 @@ pub enum ImageRefusal {
         /// The limit.
         max: usize,
     },
+    /// A chain leads back to it, or it is listed as several sparse extents.
+    #[error("it occurs twice among the files of its disk; repair the disk on the source system")]
+    RepeatedFile,
+    /// It names other files, but may be a raw disk whose guest has written those names.
+    #[error(
+        "it refers to other files, but its name does not end in {extensions}; add `--format raw` if it is a raw disk, \
+         and rename it only if you trust its content"
+    )]
+    UntrustedReferences {
+        /// The extensions of its format.
+        extensions: &'static str,
+    },
+    /// It may be a raw disk whose guest has written the header of another format.
+    #[error(
+        "it looks like a raw disk, but also like a compressed file or an image of another format; add `--format raw` \
+         if it is a raw disk, and otherwise unpack, rename or convert it"
+    )]
+    AmbiguousFormat,
+    /// It is compressed, and its content is too large.
+    #[error("it unpacks to more than {max} bytes, which exceeds the limit for its disk")]
+    UnpacksTooLarge {
+        /// The limit.
+        max: u64,
+    },
     /// The program that unpacks it is not installed.
     #[error("it is compressed; install the package {package}, or unpack it first")]
     MissingProgram {

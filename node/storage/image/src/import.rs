@@ -62,7 +62,8 @@ impl InspectedImage {
         // Dropping this future does not end the blocking task, but the token does.
         let _guard = stop.clone().drop_guard();
         let source = self.source.clone();
-        blocking(move || source.disk.verify_checksums(&stop).map_err(|error| source.error(error))).await?;
+        let disk = self.disk.clone();
+        blocking(move || source.verify_checksums(&disk, &stop).map_err(|error| source.error(error))).await?;
         Ok(UntruncatedImage(self))
     }
 

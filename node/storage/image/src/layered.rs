@@ -11,6 +11,7 @@ mod vhdx;
 mod watched_file;
 
 use std::{
+    collections::BTreeSet,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -47,6 +48,19 @@ pub struct NamedFile {
     pub data: FileSlice,
 }
 
+/// The format of a file according to a source other than its content: the user, a description, or an overlay.
+///
+/// A guest can write any header to its raw disk, including one that names another guest's file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FormatClaim {
+    /// Its content is not examined.
+    Raw,
+    /// Its content decides, and the files that it names are opened.
+    Image,
+    /// Its content decides, but it may name files only if its extension is that of its format.
+    Unknown,
+}
+
 /// Opens the files that an image refers to.
 pub trait ReferencedFiles: Send + Sync {
     /// Opens the file that the one at `from` calls `name`. The name is untrusted. Blocks.
@@ -69,13 +83,13 @@ pub struct LayeredImage {
     tool: QemuImg,
     /// The newest first.
     layers: Vec<Layer>,
+    referenced_files: Vec<NamedFile>,
     size: u64,
     failure: ReadFailure,
 }
 
 impl LayeredImage {
-    /// Opens the disk whose newest layer is `file`. If that `is_raw`, its content is not examined: a guest can write
-    /// any header to its disk.
+    /// Opens the disk whose newest layer is `file`.
     ///
     /// # Errors
     /// One of its files is missing or refused.
@@ -83,19 +97,33 @@ impl LayeredImage {
         tool: &QemuImg,
         references: Arc<dyn ReferencedFiles>,
         file: NamedFile,
-        is_raw: bool,
+        claim: FormatClaim,
     ) -> Result<Self, ImageConvertError> {
-        let mut image = Self { tool: tool.clone(), layers: Vec::new(), size: 0, failure: ReadFailure::default() };
+        let mut image = Self {
+            tool: tool.clone(),
+            layers: Vec::new(),
+            referenced_files: Vec::new(),
+            size: 0,
+            failure: ReadFailure::default(),
+        };
         let mut next = file;
-        let mut is_raw = is_raw;
+        let mut claim = claim;
         let mut parent_id = None;
+        let mut used_paths = BTreeSet::new();
         loop {
-            // The limit also ends a chain that refers back to itself.
             let files_open: usize = image.layers.iter().map(|layer| 1 + layer.extents.len()).sum();
-            let files_max = FILES_MAX - files_open;
+            let files_max = FILES_MAX.saturating_sub(files_open);
             let files = references.clone();
             let failure = image.failure.clone();
-            let mut layer = blocking(move || probe::open(&*files, &failure, next, is_raw, files_max)).await?;
+            let mut layer = blocking(move || probe::open(&*files, &failure, next, claim, files_max)).await?;
+            for path in layer.exclusive_paths() {
+                if !used_paths.insert(path.to_owned()) {
+                    return Err(ImportSourceError::at(path, ImageRefusal::RepeatedFile).into());
+                }
+            }
+            for file in &layer.extent_files {
+                image.record_reference(file);
+            }
             if layer.size.is_none() {
                 image.inspect(&mut layer).await?;
             }
@@ -117,10 +145,12 @@ impl LayeredImage {
 
             let from = layer.file.path.clone();
             let parent = layer.parent.clone();
+            let driver = layer.driver;
             let files = references.clone();
             image.layers.push(layer);
             let Some(parent) = parent else { break };
-            is_raw = parent.is_raw;
+            probe::check_may_refer(&from, driver, claim)?;
+            claim = parent.claim;
             parent_id = parent.content_id;
             // Only a content ID tells a copy of the parent from another file of its name.
             let open = move || match parent.content_id {
@@ -128,10 +158,23 @@ impl LayeredImage {
                 None => files.open(&from, &parent.name),
             };
             next = blocking(open).await?;
+            image.record_reference(&next);
         }
 
         image.size = image.layers[0].size.and_then(|size| size.checked_next_multiple_of(SECTOR)).unwrap_or_default();
         if image.size == 0 { Err(image.refuse(ImageRefusal::Empty)) } else { Ok(image) }
+    }
+
+    fn record_reference(&mut self, file: &NamedFile) {
+        if !self.referenced_files.iter().any(|known| known.path == file.path) {
+            self.referenced_files.push(file.clone());
+        }
+    }
+
+    /// Its extents and backing files, each once.
+    #[must_use]
+    pub fn referenced_files(&self) -> &[NamedFile] {
+        &self.referenced_files
     }
 
     /// The size of the disk, in bytes.
@@ -169,14 +212,14 @@ impl LayeredImage {
     /// The image cannot be read.
     pub async fn first_sectors(&self) -> Result<FirstSectors, ImageConvertError> {
         let mut sectors = FirstSectors::blank(self.size);
-        let nodes = BlockNodes::new(&self.layers)?.limited_to(sectors.size());
+        let nodes = BlockNodes::new(&self.layers).await?.limited_to(sectors.size());
         self.copy(nodes, &mut sectors, &watch::Sender::default()).await?;
         Ok(sectors)
     }
 
     /// Asks `qemu-img` for the size and the parent of a layer in one file.
     async fn inspect(&self, layer: &mut Layer) -> Result<(), ImageConvertError> {
-        let output = BlockNodes::new(std::slice::from_ref(layer))?.inspect(&self.tool).await;
+        let output = BlockNodes::new(std::slice::from_ref(layer)).await?.inspect(&self.tool).await;
         let output = output.map_err(|error| self.classify(&layer.file.path, error))?;
         let refuse = |refusal| ImportSourceError::at(&layer.file.path, refusal);
         let info: QemuImgInfo = serde_json::from_slice(&output)
@@ -184,15 +227,19 @@ impl LayeredImage {
         if info.encrypted {
             return Err(refuse(ImageRefusal::Encrypted).into());
         }
-        let is_raw = info.backing_filename_format.is_some_and(|format| format == "raw");
-        layer.parent = info.backing_filename.map(|name| Parent { name, is_raw, content_id: None });
+        let claim = match info.backing_filename_format.as_deref() {
+            Some("raw") => FormatClaim::Raw,
+            Some(_) => FormatClaim::Image,
+            None => FormatClaim::Unknown,
+        };
+        layer.parent = info.backing_filename.map(|name| Parent { name, claim, content_id: None });
         layer.size = Some(info.virtual_size);
         Ok(())
     }
 
     /// Refuses a disk in one file unless `qemu-img` finds the format and the size of its `header`, and no other file.
     pub(crate) async fn crosscheck(&self, header: ImageHeader) -> Result<(), ImageConvertError> {
-        let output = BlockNodes::new(&self.layers)?.inspect(&self.tool).await;
+        let output = BlockNodes::new(&self.layers).await?.inspect(&self.tool).await;
         let output = output.map_err(|error| self.classify(&self.layers[0].file.path, error))?;
         info_crosscheck::check(&output, &header).map_err(|refusal| self.refuse(refusal))
     }
@@ -222,7 +269,7 @@ impl LayeredImage {
         target: &mut impl BlockBackend,
         progress: &watch::Sender<ImageConvertProgress>,
     ) -> Result<(), ImageConvertError> {
-        self.copy(BlockNodes::new(&self.layers)?, target, progress).await
+        self.copy(BlockNodes::new(&self.layers).await?, target, progress).await
     }
 
     /// Reads the disk again, and compares it with `copy`, whose rest must be zeros if it is larger.
@@ -231,7 +278,7 @@ impl LayeredImage {
         copy: &mut impl BlockBackend,
         progress: &watch::Sender<ImageConvertProgress>,
     ) -> Result<(), ImageConvertError> {
-        let exit = BlockNodes::new(&self.layers)?.run(&self.tool, QemuImgPass::Compare, copy, progress).await?;
+        let exit = BlockNodes::new(&self.layers).await?.run(&self.tool, QemuImgPass::Compare, copy, progress).await?;
         match self.failure.take() {
             Some(failure) => Err(failure.into()),
             None => comparison_result(exit),

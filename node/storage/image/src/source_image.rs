@@ -20,15 +20,20 @@ use crate::{
     decompress::{UnpackSpace, decompress_into},
     detect::{self, DetectedImage},
     file_slice::{FileSlice, ImageReadError},
-    header::{self, DiskImageFormat, HEAD_BYTES, ImageHeader, ImageRefusal},
+    foreign_text::has_any_extension,
+    header::{self, DiskImageFormat, HEAD_BYTES, ImageHeader, ImageRefusal, SECTOR},
     import_source::{ImportSourceError, ImportSourceFile},
-    layered::{LayeredImage, NamedFile, ReferencedFiles},
+    layered::{FormatClaim, LayeredImage, NamedFile, ReferencedFiles},
     qemu_img::QemuImg,
     references::{Reference, references},
 };
 
 /// How often a disk may be compressed: with its archive, and in it.
 const COMPRESSIONS_MAX: usize = 2;
+/// An unpacked file may exceed the largest disk by this fraction and these bytes, for tables and an archive's other
+/// files.
+const MARGIN_DIVISOR: u64 = 8;
+const MARGIN_BYTES: u64 = 64 << 20;
 
 /// An open file that holds a whole disk.
 #[derive(Debug, Clone)]
@@ -124,7 +129,7 @@ impl FoundDisk {
         }
     }
 
-    /// Reads the files that its manifest covers, if it has one, until `stop`. Blocks.
+    /// Compares it and its OVF descriptor with the manifest, if it has one, until `stop`. Blocks.
     pub(crate) fn verify_checksums(&self, stop: &CancellationToken) -> Result<(), ImageReadError> {
         let Some(archive) = &self.archive else { return Ok(()) };
         archive.checksums.iter().try_for_each(|checksum| checksum.verify(stop))
@@ -139,7 +144,15 @@ impl SourceImage {
     pub fn open(path: &Path, format: Option<DiskImageFormat>) -> Result<Self, ImportSourceError> {
         Self::open_as(path, |file| match format {
             Some(format) => FoundDisk::in_format(file, format),
-            None => FoundDisk::detect(file),
+            None => {
+                let may_be_raw = has_any_extension(path, &["raw", "img"]) && file.bytes.is_multiple_of(SECTOR);
+                let disk = FoundDisk::detect(file)?;
+                // A guest may have written a compressed stream or a foreign image to its whole disk.
+                if may_be_raw && disk.header().is_none() {
+                    return Err(ImageRefusal::AmbiguousFormat.into());
+                }
+                Ok(disk)
+            }
         })
     }
 
@@ -171,7 +184,8 @@ impl SourceImage {
         self.disk.content == Content::Compressed
     }
 
-    /// Unpacks it into `space`, in the sandbox of `tool`. Gives up at `stop`. Blocks.
+    /// Unpacks it into `space`, in the sandbox of `tool`. Its disk may have up to `size_max` bytes. Gives up at `stop`.
+    /// Blocks.
     ///
     /// # Errors
     /// It is damaged, does not fit, or has a content that is refused.
@@ -179,13 +193,15 @@ impl SourceImage {
         mut self,
         tool: &QemuImg,
         space: &mut dyn UnpackSpace,
+        size_max: u64,
         stop: &CancellationToken,
     ) -> Result<Self, ImageConvertError> {
+        let bytes_max = size_max.saturating_add(size_max / MARGIN_DIVISOR).saturating_add(MARGIN_BYTES);
         for _ in 0..COMPRESSIONS_MAX {
             if !self.is_compressed() {
                 break;
             }
-            let unpacked = decompress_into(tool, &self.disk_path(), self.disk.data.clone(), space, stop)?;
+            let unpacked = decompress_into(tool, &self.disk_path(), self.disk.data.clone(), space, bytes_max, stop)?;
             let found = match self.disk.archive.take() {
                 Some(archive) => FoundDisk::in_archive(unpacked, archive),
                 None => FoundDisk::detect(unpacked),
@@ -217,7 +233,21 @@ impl SourceImage {
         };
         let file = NamedFile { path: self.disk_path(), data: self.disk.data.clone() };
         let is_raw = self.header().is_some_and(|header| header.format == DiskImageFormat::Raw);
-        LayeredImage::open(tool, other_files, file, is_raw).await
+        // No name leads out of this file, so its extension does not matter.
+        let claim = if is_raw { FormatClaim::Raw } else { FormatClaim::Image };
+        LayeredImage::open(tool, other_files, file, claim).await
+    }
+
+    /// Verifies the first file of `disk`, and each of its other files that a manifest lists, until `stop`. Blocks.
+    pub(crate) fn verify_checksums(&self, disk: &LayeredImage, stop: &CancellationToken) -> Result<(), ImageReadError> {
+        self.disk.verify_checksums(stop)?;
+        let Some(archive) = &self.disk.archive else { return Ok(()) };
+        for file in disk.referenced_files() {
+            if let Some(checksum) = archive.checksum_of(self.opened.path(), &file.path) {
+                checksum.verify(stop)?;
+            }
+        }
+        Ok(())
     }
 
     fn disk_path(&self) -> PathBuf {

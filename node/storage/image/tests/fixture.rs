@@ -53,8 +53,18 @@ impl ImageFixture {
 
     /// Opens a file, and unpacks it if it is compressed.
     pub(crate) fn unpack(&self, name: &str, free_bytes: u64) -> Result<SourceImage, ImageConvertError> {
+        self.unpack_with(&tool(), name, free_bytes, 1 << 40)
+    }
+
+    pub(crate) fn unpack_with(
+        &self,
+        tool: &QemuImg,
+        name: &str,
+        free_bytes: u64,
+        size_max: u64,
+    ) -> Result<SourceImage, ImageConvertError> {
         let mut space = LimitedSpace { dir: self.dir.path().to_owned(), free_bytes };
-        self.open(name)?.unpack(&tool(), &mut space, &CancellationToken::new())
+        self.open(name)?.unpack(tool, &mut space, size_max, &CancellationToken::new())
     }
 
     pub(crate) async fn volume(&self, name: &str, size: u64) -> Replica {

@@ -1,12 +1,15 @@
 //! The daemon's import of each format and container, and its refusal of any file outside the one that it is given.
 
-use std::{fs, process::Command};
+use std::{fs, io, process::Command};
 
 use pollux_disk::ReadSegment;
-use pollux_image::{ImageConvertError, ImageRefusal, InspectedImage, UntruncatedImage, import};
+use pollux_image::{DiskImageFormat, ImageConvertError, ImageRefusal, InspectedImage, UntruncatedImage, import};
 use tokio::sync::watch;
 
-use crate::{detection::with_raw_disk, fixture::*};
+use crate::{
+    detection::{RAW, with_raw_disk},
+    fixture::*,
+};
 
 const SIZE: u32 = 8 << 20;
 
@@ -110,4 +113,88 @@ fn unpacking_takes_space_only_for_data_and_fails_without_it() {
     let packed = fs::read(fixture.path("disk.raw.gz")).unwrap();
     fixture.write("half.gz", &packed[..packed.len() / 2]);
     assert!(matches!(refusal(fixture.unpack("half.gz", u64::MAX).unwrap_err()), ImageRefusal::Unreadable { .. }));
+}
+
+#[tokio::test]
+async fn a_chain_that_loops_and_a_repeated_sparse_extent_are_refused() {
+    let fixture = with_raw_disk();
+    // The overlay makes the count of files odd, and each VMDK adds two. Both VMDKs have the content ID 1.
+    let looping = r#"
+        vmdk() {
+            qemu-img create -f vmdk $1 1M
+            printf 'CID=1\nparentCID=1\nparentFileNameHint="%s"\nRW 2048 SPARSE "%s"\n\0' $2 $1 |
+                dd of=$1 bs=1 seek=512 conv=notrunc
+        }
+        vmdk a.vmdk b.vmdk; vmdk b.vmdk a.vmdk
+        qemu-img create -f qcow2 -u -F vmdk -b a.vmdk top.qcow2 1M; tar -cf image top.qcow2 *.vmdk"#;
+    let repeated = "to vmdk -o subformat=twoGbMaxExtentSparse a.vmdk; sed -i '/^RW/p' a.vmdk; tar -cf image *.vmdk";
+    for script in [looping, repeated] {
+        assert_eq!(refusal(fixture.check_image_of(script).await.unwrap_err()), ImageRefusal::RepeatedFile, "{script}");
+    }
+}
+
+#[tokio::test]
+async fn the_manifest_covers_extents_and_backing_files() {
+    let fixture = with_raw_disk();
+    for (make, part) in [
+        ("to vmdk -o subformat=monolithicFlat a.vmdk", "a-flat.vmdk"),
+        ("to raw base; qemu-img create -f qcow2 -F raw -b base top", "base"),
+    ] {
+        let listed = format!("{make}; sha256sum * > a.mf");
+        fixture.check_image_of(&format!("{listed}; tar -cf image *")).await.unwrap();
+
+        let damaged = format!("{listed}; echo damage | dd of={part} conv=notrunc; tar -cf image *");
+        let refused = refusal(fixture.check_image_of(&damaged).await.unwrap_err());
+        assert_eq!(refused, ImageRefusal::Checksum { name: part.into() });
+    }
+}
+
+#[tokio::test]
+async fn a_dmg_trailer_in_the_data_of_a_guest_is_ignored() {
+    let fixture = with_raw_disk();
+    let mut disk = fs::read(fixture.path("disk.raw")).unwrap();
+    let last_sector = disk.len() - 512;
+    disk[last_sector..][..4].copy_from_slice(b"koly");
+    fixture.write("disk.raw", &disk);
+    assert_eq!(fixture.open("disk.raw").unwrap().header(), Some(RAW));
+
+    for format in [DiskImageFormat::Qcow2, DiskImageFormat::Vmdk] {
+        fixture.run(&format!("qemu-img convert -f raw -O {format} disk.raw image"));
+        let image = fs::read(fixture.path("image")).unwrap();
+        assert!(image[image.len() - 512..].starts_with(b"koly"), "{format}");
+        for declared in [None, Some(format)] {
+            assert_eq!(inspect(&fixture.path("image"), declared).await.unwrap().format(), format.as_str());
+        }
+    }
+}
+
+#[test]
+fn a_raw_disk_is_not_taken_for_the_format_that_its_guest_wrote() {
+    let fixture = with_raw_disk();
+    let disk = fs::read(fixture.path("disk.raw")).unwrap();
+    for magic in [&b"\x1f\x8b\x08"[..], b"BZh", b"WithoutFreeSpace", b"vhdxfile"] {
+        fixture.write("with-boot-sector", &[magic, &disk[magic.len()..]].concat());
+        fixture.write("by-name.raw", &[magic, &[0; 1024][magic.len()..]].concat());
+        for name in ["with-boot-sector", "by-name.raw"] {
+            assert_eq!(fixture.refused(name), ImageRefusal::AmbiguousFormat, "{name}: {magic:?}");
+        }
+    }
+}
+
+#[test]
+fn unpacking_is_limited_in_size_and_time() {
+    let fixture = ImageFixture::new();
+    fixture.write("zeros", &vec![0; 1 << 20]);
+    fixture.run("gzip zeros");
+    fixture.write("bomb.gz", &fs::read(fixture.path("zeros.gz")).unwrap().repeat(1024));
+
+    let failure = fixture.unpack_with(&tool(), "bomb.gz", u64::MAX, 8 << 20).unwrap_err();
+    assert_eq!(refusal(failure), ImageRefusal::UnpacksTooLarge { max: 73 << 20 });
+
+    let mut hurried = tool();
+    hurried.limits.time_ms = 1;
+    let failure = fixture.unpack_with(&hurried, "bomb.gz", u64::MAX, u64::MAX).unwrap_err();
+    let timed_out =
+        matches!(&failure, ImageConvertError::Io { source, .. } if source.kind() == io::ErrorKind::TimedOut);
+    assert!(timed_out, "{failure:?}");
 }

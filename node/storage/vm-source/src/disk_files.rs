@@ -4,11 +4,11 @@
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
-use pollux_image::{NamedFile, is_same_file_name};
+use pollux_image::{NamedFile, base_name, is_same_file_name};
 
 use crate::{
     error::SourceError,
-    file_access::{FileAccess, LocateError, Located, base_name},
+    file_access::{FileAccess, LocateError, Located},
 };
 
 /// Maximum number of chunks of a file in an OVF package.

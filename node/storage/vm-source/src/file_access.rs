@@ -9,7 +9,7 @@ use std::{
 
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
-use pollux_image::{ImportSourceError, NamedFile, ReferencedFiles, is_same_file_name};
+use pollux_image::{ImportSourceError, NamedFile, ReferencedFiles, base_name, is_same_file_name};
 
 use crate::file_system::{FileKind, FileStatus, FileSystem};
 
@@ -61,11 +61,6 @@ impl From<io::Error> for LocateError {
         let is_missing = matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory);
         if is_missing { Self::Missing } else { Self::Io(error) }
     }
-}
-
-/// The last part of a name that a description or an image has.
-pub(crate) fn base_name(name: &str) -> &str {
-    name.rsplit(['/', '\\']).next().unwrap_or(name)
 }
 
 impl FileAccess {

@@ -12,7 +12,7 @@ use nix::{
     fcntl::{FcntlArg, fcntl},
     libc,
 };
-use pollux_image::{ArchiveEntry, FileSlice};
+use pollux_image::{ArchiveEntry, ArchivedFiles, FileSlice};
 
 /// Maximum number of names that are read from a directory.
 pub(crate) const NAMES_MAX: usize = 10_000;
@@ -95,41 +95,33 @@ impl FileSystem for LocalFiles {
     }
 }
 
-/// The files of an archive, as if its path were a directory.
-pub(crate) struct ArchivedFiles {
-    pub(crate) path: PathBuf,
-    pub(crate) entries: Vec<ArchiveEntry>,
+fn name_in(archive: &ArchivedFiles, path: &Path) -> io::Result<PathBuf> {
+    let parts = path.strip_prefix(archive.path()).map_err(|_| io::ErrorKind::NotFound)?.components();
+    Ok(parts.filter(|part| *part != Component::CurDir).collect())
 }
 
-impl ArchivedFiles {
-    fn relative(&self, path: &Path) -> io::Result<PathBuf> {
-        let parts = path.strip_prefix(&self.path).map_err(|_| io::ErrorKind::NotFound)?.components();
-        Ok(parts.filter(|part| *part != Component::CurDir).collect())
-    }
-
-    fn find(&self, path: &Path) -> io::Result<&ArchiveEntry> {
-        let name = self.relative(path)?;
-        self.entries.iter().find(|entry| Path::new(&entry.name) == name).ok_or_else(|| io::ErrorKind::NotFound.into())
-    }
+fn entry_at<'a>(archive: &'a ArchivedFiles, path: &Path) -> io::Result<&'a ArchiveEntry> {
+    let name = name_in(archive, path)?;
+    archive.entries().iter().find(|entry| Path::new(&entry.name) == name).ok_or_else(|| io::ErrorKind::NotFound.into())
 }
 
 impl FileSystem for ArchivedFiles {
     fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
-        Ok(self.path.join(&self.find(path)?.name))
+        Ok(self.path().join(&entry_at(self, path)?.name))
     }
 
     fn status(&self, path: &Path) -> io::Result<FileStatus> {
-        Ok(FileStatus { kind: FileKind::Regular, bytes: self.find(path)?.data.bytes(), modified: 0 })
+        Ok(FileStatus { kind: FileKind::Regular, bytes: entry_at(self, path)?.data.bytes(), modified: 0 })
     }
 
     fn list(&self, directory: &Path) -> io::Result<Vec<String>> {
-        let directory = self.relative(directory)?;
-        let below = self.entries.iter().filter_map(|entry| Path::new(&entry.name).strip_prefix(&directory).ok());
+        let directory = name_in(self, directory)?;
+        let below = self.entries().iter().filter_map(|entry| Path::new(&entry.name).strip_prefix(&directory).ok());
         let names: BTreeSet<_> = below.filter_map(|path| path.iter().next()).collect();
         Ok(names.into_iter().map(|name| name.to_string_lossy().into_owned()).collect())
     }
 
     fn open(&self, path: &Path) -> io::Result<FileSlice> {
-        Ok(self.find(path)?.data.clone())
+        Ok(entry_at(self, path)?.data.clone())
     }
 }

@@ -8,8 +8,8 @@ use std::{
 };
 
 use pollux_image::{
-    ArchiveEntry, FileSlice, ImportSourceError, LayeredImage, NamedFile, QemuImg, ReferencedFiles as _,
-    archive_entries, decompress, is_compressed, refers_to_other_files,
+    ArchiveEntry, ArchivedFiles, FileSlice, FormatClaim, ImageRefusal, ImportSourceError, LayeredImage, NamedFile,
+    QemuImg, ReferencedFiles as _, decompress, has_any_extension, is_compressed, refers_to_other_files,
 };
 
 use self::disk::has_container_header;
@@ -22,12 +22,14 @@ use crate::{
     disk_files::{DiskFile, DiskFiles, DiskLabel},
     error::SourceError,
     file_access::FileAccess,
-    file_system::{ArchivedFiles, FileKind, FileSystem, LocalFiles},
+    file_system::{FileKind, FileSystem, LocalFiles},
     sftp::{SftpFiles, SshLocation},
 };
 
 /// The extensions of a VM's disks that `--format raw` is not meant for, when another of its disks needs that.
 const CONTAINERS: [&str; 7] = ["vmdk", "qcow2", "vhd", "vhdx", "vdi", "qed", "hdd"];
+/// The extensions of descriptions. A file with another may be a raw disk to which its guest has written one.
+const DESCRIPTIONS: [&str; 5] = ["ovf", "vmx", "vmtx", "xml", "conf"];
 
 /// A VM of another hypervisor, or a single disk image.
 pub struct VmSource {
@@ -110,6 +112,10 @@ impl VmSource {
             .map_err(|reason| SourceError::Description { path: files.main.path.clone(), reason })?;
         let stem = files.main.path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
         let is_described = described.is_some();
+        if is_described && !has_any_extension(&files.main.path, &DESCRIPTIONS) {
+            let refused = ImageRefusal::UntrustedReferences { extensions: ".ovf, .vmx, .vmtx, .xml or .conf" };
+            return Err(ImportSourceError::Refused { path: files.main.path, refused }.into());
+        }
         let mut vm = described.unwrap_or_else(|| SourceVm::of_disk(&files.main.path));
         if vm.name.is_empty() {
             vm.name.clone_from(&stem);
@@ -159,7 +165,8 @@ impl VmSource {
         let Ok((access, file)) = blocking(open).await else { return };
 
         let mut paths = vec![file.path.clone()];
-        if let Ok(image) = LayeredImage::open(&files.tool, access, file, disk.is_raw).await {
+        let claim = if disk.is_raw { FormatClaim::Raw } else { FormatClaim::Image };
+        if let Ok(image) = LayeredImage::open(&files.tool, access, file, claim).await {
             paths.extend(image.layer_paths().skip(1).map(Path::to_owned));
         }
         for path in paths {
@@ -233,8 +240,7 @@ impl DiskSearch {
         files.disks.claim(&label, &chunks[0].path, stands_for.as_deref())?;
 
         let file = join_chunks(&chunks);
-        let extension = file.path.extension().unwrap_or_default();
-        let is_container = is_described && CONTAINERS.iter().any(|container| extension.eq_ignore_ascii_case(container));
+        let is_container = is_described && has_any_extension(&file.path, &CONTAINERS);
         let is_raw = disk.is_raw || (all_raw && !is_container);
         if disk.is_raw && is_container && has_container_header(&file)? {
             let reason =
@@ -243,8 +249,16 @@ impl DiskSearch {
         }
 
         let is_device = access.files.status(&file.path).is_ok_and(|status| status.kind == FileKind::BlockDevice);
-        // A replacement has an access of its own, and is not in the manifest.
-        let listed = if Arc::ptr_eq(&access, &files.access) { chunks } else { Vec::new() };
+        // A replacement has an access of its own. Neither the manifest nor the description applies to it.
+        let is_replacement = !Arc::ptr_eq(&access, &files.access);
+        let listed = if is_replacement { Vec::new() } else { chunks };
+        let claim = if is_raw {
+            FormatClaim::Raw
+        } else if is_described && !is_replacement && !has_any_extension(&file.path, &["raw"]) {
+            FormatClaim::Image
+        } else {
+            FormatClaim::Unknown
+        };
         // The first bytes of a raw disk are the guest's.
         let is_compressed = !disk.is_raw && is_compressed(&file.path, &file.data)?;
         Ok(DiskSource {
@@ -257,7 +271,7 @@ impl DiskSearch {
             described_bytes: disk.size,
             is_device,
             listed,
-            is_raw,
+            claim,
             is_compressed,
         })
     }
@@ -278,14 +292,15 @@ impl SourceFiles {
         if is_named_as_archive {
             main.data = decompress(&tool, &main.path, main.data)?;
         }
-        let Some(entries) = archive_entries(&main.path, &main.data)? else {
+        let Some(archive) = ArchivedFiles::read(&main)? else {
             return Ok(Self::new(tool, host.clone(), host, main));
         };
 
+        let entries = archive.entries();
         let has_suffix = |entry: &ArchiveEntry, suffix: &str| entry.name.to_ascii_lowercase().ends_with(suffix);
         let descriptors: Vec<_> = entries.iter().filter(|entry| has_suffix(entry, ".ovf")).collect();
         // Some cloud images are an archive of one disk.
-        let inner = match (&descriptors[..], &entries[..]) {
+        let inner = match (&descriptors[..], entries) {
             ([only], _) => main.path.join(&only.name),
             ([], [only]) => main.path.join(&only.name),
             ([], _) => {
@@ -300,7 +315,7 @@ impl SourceFiles {
             manifest = Some(NamedFile { path: main.path.join(&entry.name), data: entry.data.clone() });
         }
 
-        let (access, main) = FileAccess::open_named(Arc::new(ArchivedFiles { path: main.path, entries }), &inner)?;
+        let (access, main) = FileAccess::open_named(Arc::new(archive), &inner)?;
         Ok(Self { manifest, ..Self::new(tool, host, Arc::new(access), main) })
     }
 

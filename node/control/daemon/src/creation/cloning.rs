@@ -12,7 +12,7 @@ use pollux_state::{
 };
 use tokio::time::Instant;
 
-use super::{NewVolumeSource, NewVolume};
+use super::{NewVolume, NewVolumeSource};
 use crate::{
     api_errors::{hold_error, refusal_error},
     services::CreationService,

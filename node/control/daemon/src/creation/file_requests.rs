@@ -7,7 +7,7 @@ use pollux_api::{
 use pollux_image::ImageRefusal;
 use pollux_state::{ClusterState, validation::check_name};
 
-use super::{NewVolumeSource, JobOutline, NewVm, NewVolume, image_file::volume_size};
+use super::{JobOutline, NewVm, NewVolume, NewVolumeSource, image_file::volume_size};
 use crate::{
     api_errors::refusal_error,
     services::TransferService,

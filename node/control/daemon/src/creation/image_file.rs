@@ -23,7 +23,7 @@ use pollux_state::{
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{CreationJob, NewVolumeSource, NewVolume};
+use super::{CreationJob, NewVolume, NewVolumeSource};
 use crate::{
     api_errors::{hold_error, refusal_error},
     host_paths::check_host_paths,
@@ -129,7 +129,7 @@ impl CreationService {
                 FileDisk::Inspected(image) => image.clone(),
                 FileDisk::Compressed(source) => {
                     job.set_phase("unpacking");
-                    let (unpacked, files) = self.unpack(source.clone()).await?;
+                    let (unpacked, files) = self.unpack(source.clone(), file.request.bytes_max).await?;
                     unpacked_files = Some(files);
                     self.inspect(unpacked, &file.request).await?
                 }
@@ -144,19 +144,17 @@ impl CreationService {
         finish_with_uploads(uploads, result).await
     }
 
-    async fn unpack(&self, source: SourceImage) -> Result<(SourceImage, UnpackedFiles), ApiError> {
+    async fn unpack(&self, source: SourceImage, size_max: u64) -> Result<(SourceImage, UnpackedFiles), ApiError> {
         let stop = CancellationToken::new();
         // Dropping this future does not end the blocking task, but the token does.
         let _guard = stop.clone().drop_guard();
         let tool = self.image_tool.clone();
         let mut files = UnpackedFiles::new(self.uploads.clone());
-        let unpacked = blocking(move || source.unpack(&tool, &mut files, &stop).map(|source| (source, files))).await?;
-
-        unpacked.map_err(|error| {
-            let ImageConvertError::NoSpaceToUnpack { path, directory } = &error else { return convert_error(error) };
-            let message = format!("{} does not fit into {} when it is unpacked", path.display(), directory.display());
-            ApiError::new(ErrorCode::InsufficientSpace, message).hint("use another node, or unpack it first")
+        blocking(move || match source.unpack(&tool, &mut files, size_max, &stop) {
+            Ok(unpacked) => Ok((unpacked, files)),
+            Err(error) => Err(unpack_error(error, &files)),
         })
+        .await?
     }
 
     /// Creates and fills the volume of `file`, whose disk is `image`, if that is complete.
@@ -223,6 +221,13 @@ impl CreationService {
         let comparing = pollux_image::verify_restore(disk, changes, &progress);
         job.report(&progress, APPLYING, comparing).await.map(drop).map_err(convert_error)
     }
+}
+
+fn unpack_error(error: ImageConvertError, files: &UnpackedFiles) -> ApiError {
+    let ImageConvertError::NoSpaceToUnpack { path, directory } = &error else { return convert_error(error) };
+    let when_full = format!("{} does not fit into {} when it is unpacked", path.display(), directory.display());
+    ApiError::new(ErrorCode::InsufficientSpace, files.refusal_message(when_full))
+        .hint("use another node, or unpack it first")
 }
 
 /// The file that a request names: an upload, or one of this host.

@@ -10,7 +10,7 @@ use pollux_state::{
     limits::{CDROM_DRIVES, REPLICAS_MAX, SECTOR_BYTES},
 };
 
-use super::{NewVolumeSource, NewVm, NewVolume, file_requests::whole_file};
+use super::{NewVm, NewVolume, NewVolumeSource, file_requests::whole_file};
 use crate::{
     services::TransferService,
     storage::{find_pool_ids, find_volume, transfers::durable_job::PendingJob, volume_names::check_name_free},

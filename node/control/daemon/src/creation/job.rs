@@ -5,7 +5,7 @@ use pollux_http::caller::inherit_caller;
 use pollux_image::ImageConvertProgress;
 use tokio::sync::{oneshot, watch};
 
-use super::{NewVolumeSource, NewVolume, PlannedVm};
+use super::{NewVolume, NewVolumeSource, PlannedVm};
 use crate::{
     jobs::{ContentStream, TransferProgress},
     services::{CreationService, TransferService},
@@ -37,7 +37,10 @@ impl JobOutline {
                 NewVolumeSource::File(file) if file.reports_progress => {
                     first_file_bytes.get_or_insert(file.bytes());
                 }
-                NewVolumeSource::File(_) | NewVolumeSource::Blank | NewVolumeSource::Image(_) | NewVolumeSource::Seed(_) => {}
+                NewVolumeSource::File(_)
+                | NewVolumeSource::Blank
+                | NewVolumeSource::Image(_)
+                | NewVolumeSource::Seed(_) => {}
             }
         }
         // Streamed disks are counted together, and files one at a time.

@@ -112,7 +112,9 @@ impl CreationService {
     async fn check_pools(&self, volume: &NewVolume) -> Result<(), ApiError> {
         pools::check_size(&self.volumes, &volume.pools, volume.size).await?;
         match volume.source {
-            NewVolumeSource::File(_) | NewVolumeSource::Stream { .. } => self.writable_bytes(&volume.pools).await.map(drop),
+            NewVolumeSource::File(_) | NewVolumeSource::Stream { .. } => {
+                self.writable_bytes(&volume.pools).await.map(drop)
+            }
             NewVolumeSource::Blank | NewVolumeSource::Image(_) | NewVolumeSource::Seed(_) => Ok(()),
         }
     }

@@ -10,7 +10,7 @@ use pollux_state::{ClusterState, id::PoolId, image::Image, vm::DiskRole};
 
 use super::{find_image, view};
 use crate::{
-    creation::{CreationJob, NewVolumeSource, NewVm, NewVolume, PlannedVm},
+    creation::{CreationJob, NewVm, NewVolume, NewVolumeSource, PlannedVm},
     services::ImageService,
     storage::{
         find_pool_ids,

@@ -15,7 +15,7 @@ use bytesize::ByteSize;
 use futures::{StreamExt, stream::BoxStream};
 use parking_lot::Mutex;
 use pollux_api::{ApiError, ErrorCode, ReserveUploadRequest, UPLOAD_PREFIX, UploadedFileView};
-use pollux_http::shared_limit::{Share, SharedLimit};
+use pollux_http::shared_limit::{Exhausted, Share, SharedLimit};
 use pollux_image::UnpackSpace;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use tempfile::TempDir;
@@ -71,11 +71,18 @@ pub(crate) struct UnpackedFiles {
     shares: Vec<Share>,
     /// The part of the newest share that is not written yet.
     unused_bytes: u64,
+    /// The reason why a share was refused.
+    exhausted: Option<Exhausted>,
 }
 
 impl UnpackedFiles {
     pub(crate) fn new(store: Arc<UploadedImageStore>) -> Self {
-        Self { store, files: Vec::new(), shares: Vec::new(), unused_bytes: 0 }
+        Self { store, files: Vec::new(), shares: Vec::new(), unused_bytes: 0, exhausted: None }
+    }
+
+    /// The message for a lack of space: `when_full`, unless the caller has only used up its share.
+    pub(crate) fn refusal_message(&self, when_full: String) -> String {
+        self.exhausted.unwrap_or(Exhausted::All).message("space for uploads", when_full)
     }
 }
 
@@ -95,8 +102,13 @@ impl UnpackSpace for UnpackedFiles {
     fn reserve(&mut self, file: &File, bytes: u64) -> io::Result<()> {
         while self.unused_bytes < bytes {
             file.sync_data()?;
+            // An upload that has its share but not yet its blocks would count twice in the capacity.
+            let _guard = self.store.allocating.lock();
             let capacity = self.store.capacity(self.store.free_bytes()?);
-            let share = self.store.space.take(UNSYNCED_BYTES_MAX, capacity).map_err(|_| io::ErrorKind::StorageFull)?;
+            let share = self.store.space.take(UNSYNCED_BYTES_MAX, capacity).map_err(|exhausted| {
+                self.exhausted = Some(exhausted);
+                io::ErrorKind::StorageFull
+            })?;
             self.shares.push(share);
             self.unused_bytes += UNSYNCED_BYTES_MAX;
         }
@@ -375,5 +387,15 @@ mod tests {
 
         drop(unpacked);
         assert_eq!(store.space.in_use(), 0);
+    }
+
+    #[test]
+    fn a_refusal_to_unpack_tells_a_full_node_from_a_used_share() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut unpacked = UnpackedFiles::new(Arc::new(UploadedImageStore::new(dir.path().join("uploads"))));
+        assert_eq!(unpacked.refusal_message("full".into()), "full");
+
+        unpacked.exhausted = Some(Exhausted::ForCaller);
+        assert!(unpacked.refusal_message("full".into()).contains("your share"));
     }
 }

@@ -23,6 +23,7 @@ pub(crate) struct OvaFileChecksum {
 }
 
 /// One checksum for each listed file that is in the archive.
+#[derive(Debug, Clone)]
 pub(super) struct OvaManifest {
     checksums: Vec<OvaFileChecksum>,
 }

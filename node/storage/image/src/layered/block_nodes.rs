@@ -46,7 +46,14 @@ pub(super) struct BlockNodes {
 
 impl BlockNodes {
     /// `layers` has the newest first.
-    pub(super) fn new(layers: &[Layer]) -> Result<Self, ImageConvertError> {
+    pub(super) async fn new(layers: &[Layer]) -> Result<Self, ImageConvertError> {
+        let layers = layers.to_vec();
+        // Each file may need a stand-in of up to 704 KiB.
+        let building = tokio::task::spawn_blocking(move || Self::build(&layers));
+        building.await.map_err(ImageConvertError::io("describing the disk"))?
+    }
+
+    fn build(layers: &[Layer]) -> Result<Self, ImageConvertError> {
         let mut nodes = Self::default();
         let mut below = Value::Null;
         let mut below_size = None;

@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use super::{
-    FILES_MAX, NamedFile, ReferencedFiles, vhdx,
-    watched_file::{ReadFailure, watch},
+    FILES_MAX, FormatClaim, NamedFile, ReferencedFiles, vhdx,
+    watched_file::{GUARDED_BYTES, ReadFailure, watch},
 };
 use crate::{
     detect,
     file_slice::{FileSlice, ImageReadError},
-    foreign_text::decode_declared,
+    foreign_text::{decode_declared, has_any_extension},
     header::{self, DiskImageFormat, HEAD_BYTES, ImageHeader, ImageRefusal, SECTOR, be32, le64},
     import_source::ImportSourceError,
     vmdk_descriptor::{self, ExtentKind, VmdkDescriptor, VmdkExtent, malformed},
@@ -23,7 +23,7 @@ const DIFFERENCING_VHD: u32 = 4;
 const QCOW2_SNAPSHOT_COUNT: usize = 60;
 
 /// A snapshot, or the base of a disk.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Layer {
     pub(super) file: NamedFile,
     /// QEMU's name for the format.
@@ -35,6 +35,8 @@ pub(super) struct Layer {
     pub(super) content_id: Option<u32>,
     /// The extents of a VMDK whose `file` is only the descriptor, or that has a parent.
     pub(super) extents: Vec<(VmdkExtent, FileSlice)>,
+    /// The file of each extent as it was opened, if `file` is only the descriptor.
+    pub(super) extent_files: Vec<NamedFile>,
     /// Its files whose tables we can check.
     pub(super) tables: Vec<(NamedFile, ImageHeader)>,
     pub(super) is_iso: bool,
@@ -45,7 +47,7 @@ pub(super) struct Layer {
 #[derive(Debug, Clone)]
 pub(super) struct Parent {
     pub(super) name: String,
-    pub(super) is_raw: bool,
+    pub(super) claim: FormatClaim,
     pub(super) content_id: Option<u32>,
 }
 
@@ -58,6 +60,7 @@ impl Layer {
             parent: None,
             content_id: None,
             extents: Vec::new(),
+            extent_files: Vec::new(),
             tables: Vec::new(),
             is_iso: false,
             has_internal_snapshots: false,
@@ -65,9 +68,45 @@ impl Layer {
     }
 
     fn vmdk(file: NamedFile, size: u64, descriptor: &VmdkDescriptor) -> Self {
-        let parent = descriptor.parent.clone().map(|(name, id)| Parent { name, is_raw: false, content_id: Some(id) });
+        let parent = descriptor.parent.clone().map(|(name, id)| Parent {
+            name,
+            claim: FormatClaim::Image,
+            content_id: Some(id),
+        });
         Self { parent, content_id: Some(descriptor.content_id), ..Self::new(file, "vmdk", Some(size)) }
     }
+
+    /// The files that no other part of the disk may use. Flat extents may be ranges of one file.
+    pub(super) fn exclusive_paths(&self) -> Vec<&Path> {
+        let mut paths = vec![self.file.path.as_path()];
+        for ((extent, _), file) in self.extents.iter().zip(&self.extent_files) {
+            if !matches!(extent.kind, ExtentKind::Flat(_)) {
+                paths.push(&file.path);
+            }
+        }
+        paths
+    }
+}
+
+/// Checks that the file at `path`, whose content is of the format `driver`, may name other files.
+pub(super) fn check_may_refer(path: &Path, driver: &str, claim: FormatClaim) -> Result<(), ImportSourceError> {
+    let (fitting, extensions): (&[&str], _) = match driver {
+        "vmdk" => (&["vmdk"], ".vmdk"),
+        "qed" => (&["qed"], ".qed"),
+        _ => (&["qcow2", "qcow"], ".qcow2 or .qcow"),
+    };
+    if claim == FormatClaim::Image || has_any_extension(path, fitting) {
+        return Ok(());
+    }
+    Err(ImportSourceError::at(path, ImageRefusal::UntrustedReferences { extensions }))
+}
+
+/// A sparse file or another host can claim any length, and the stand-in for an extent grows with it.
+fn check_length(file: &FileSlice) -> Result<(), ImageRefusal> {
+    if file.bytes > GUARDED_BYTES {
+        return Err(ImageRefusal::TooLarge { size: file.bytes, max: GUARDED_BYTES });
+    }
+    Ok(())
 }
 
 /// Opens a layer of at most `files_max` files.
@@ -75,7 +114,7 @@ pub(super) fn open(
     references: &dyn ReferencedFiles,
     failure: &ReadFailure,
     file: NamedFile,
-    is_raw: bool,
+    claim: FormatClaim,
     files_max: usize,
 ) -> Result<Layer, ImportSourceError> {
     let path = file.path.clone();
@@ -85,7 +124,8 @@ pub(super) fn open(
     if files_max == 0 {
         return Err(too_many());
     }
-    if is_raw {
+    check_length(&file.data).map_err(refuse)?;
+    if claim == FormatClaim::Raw {
         let size = file.data.bytes;
         return Ok(Layer::new(watch(file, head, false, failure), "raw", Some(size)));
     }
@@ -93,6 +133,7 @@ pub(super) fn open(
         return single_file(file, head, failure).map_err(|error| ImportSourceError::at(&path, error));
     }
 
+    check_may_refer(&path, "vmdk", claim)?;
     // A descriptor that fills the whole head may go on beyond it.
     if head.len() == HEAD_BYTES {
         return Err(refuse(malformed("its descriptor is too long")));
@@ -119,6 +160,7 @@ fn add_extent(
     file: NamedFile,
     failure: &ReadFailure,
 ) -> Result<(), ImageReadError> {
+    check_length(&file.data)?;
     let head = file.data.head(512)?;
     let bytes = file.data.bytes;
     let is_hosted = extent.kind == ExtentKind::Sparse && head.starts_with(b"KDMV");
@@ -137,6 +179,7 @@ fn add_extent(
         ExtentKind::Flat(_) | ExtentKind::Sparse | ExtentKind::SeSparse => {}
     }
 
+    layer.extent_files.push(file.clone());
     // A truncation shows in the length of a flat extent, and in the tables of a hosted one. The others need a guard.
     let is_guarded = !is_hosted && !matches!(extent.kind, ExtentKind::Flat(_));
     let file = watch(file, head, is_guarded, failure);
@@ -149,7 +192,10 @@ fn add_extent(
 
 /// Opens a layer that is not a VMDK descriptor.
 fn single_file(file: NamedFile, head: Vec<u8>, failure: &ReadFailure) -> Result<Layer, ImageReadError> {
-    let Some(driver) = detect::other_format(&file.data, &head)? else { return parsed_file(file, head, failure) };
+    // An uncompressed DMG begins like its disk, so only its name tells it from a raw one.
+    let is_named_dmg = has_any_extension(&file.path, &["dmg"]) && detect::has_dmg_trailer(&file.data)?;
+    let driver = if is_named_dmg { Some("dmg") } else { detect::other_format(&file.data, &head)? };
+    let Some(driver) = driver else { return parsed_file(file, head, failure) };
     check_variant(driver, &file.data, &head)?;
     let is_guarded = !NOTICE_TRUNCATION.contains(&driver);
     Ok(Layer::new(watch(file, head, is_guarded, failure), driver, None))
@@ -170,10 +216,6 @@ fn check_variant(driver: &str, file: &FileSlice, head: &[u8]) -> Result<(), Imag
     Ok(())
 }
 
-fn is_named_vhd(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("vhd"))
-}
-
 /// Opens a layer in a format that we parse ourselves: raw, qcow2 or VMDK.
 fn parsed_file(mut file: NamedFile, mut head: Vec<u8>, failure: &ReadFailure) -> Result<Layer, ImageReadError> {
     let file_bytes = file.data.bytes;
@@ -181,7 +223,7 @@ fn parsed_file(mut file: NamedFile, mut head: Vec<u8>, failure: &ReadFailure) ->
     file.data = image;
     // Only its footer tells a VHD of fixed size from a raw disk.
     let lacks_footer = format == DiskImageFormat::Raw && file.data.bytes == file_bytes;
-    if lacks_footer && is_named_vhd(&file.path) {
+    if lacks_footer && has_any_extension(&file.path, &["vhd"]) {
         let what = "a VHD whose end is missing";
         let advice = "copy or download it again; if it is a raw disk, rename it to .raw";
         return Err(ImageRefusal::Unsupported { what, advice }.into());

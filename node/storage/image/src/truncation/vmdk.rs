@@ -54,7 +54,7 @@ pub(super) fn required_len(tables: &mut ImageTableReader<'_>, size: u64) -> Resu
     }
 
     if flags & COMPRESSED == 0 || last.offset == 0 {
-        return Ok(last.offset + last.bytes);
+        return Ok(last.offset.saturating_add(last.bytes));
     }
     let marker = tables.read(last.offset, MARKER_BYTES)?;
     let compressed_bytes = le32(&marker, 8).unwrap_or_default();

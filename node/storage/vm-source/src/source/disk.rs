@@ -6,7 +6,8 @@ use std::{
 };
 
 use pollux_image::{
-    ArchiveEntry, ImageConvertError, ImportSourceError, LayeredImage, NamedFile, decompress, verify_with_manifest,
+    ArchiveEntry, FormatClaim, ImageConvertError, ImageRefusal, ImportSourceError, LayeredImage, NamedFile, decompress,
+    verify_with_manifest,
 };
 
 use super::{SourceFiles, blocking};
@@ -35,7 +36,7 @@ pub struct DiskSource {
     pub(super) is_device: bool,
     /// The files that the manifest has to list: the disk, or its chunks.
     pub(super) listed: Vec<NamedFile>,
-    pub(super) is_raw: bool,
+    pub(super) claim: FormatClaim,
     /// True if it has to be unpacked before it can be read.
     pub is_compressed: bool,
 }
@@ -75,7 +76,7 @@ impl DiskSource {
             file.data = blocking(move || Ok(decompress(&tool, &packed.path, packed.data)?)).await?;
         }
 
-        let image = LayeredImage::open(&tool, source.access.clone(), file, source.is_raw).await?;
+        let image = LayeredImage::open(&tool, source.access.clone(), file, source.claim).await?;
         let backing_files: Vec<_> = image.layer_paths().skip(1).map(Path::to_owned).collect();
         for path in &backing_files {
             source.files.disks.claim(&source.label, path, None)?;
@@ -130,9 +131,12 @@ impl DiskSource {
         if self.is_device {
             warnings.push(format!("make sure that no VM writes to {path} during the import"));
         }
-        if self.is_raw && has_container_header(&self.file)? {
+        if self.claim == FormatClaim::Raw && has_container_header(&self.file)? {
             warnings
                 .push(format!("{path} is copied as a raw disk, although it begins like an image of another format"));
+        }
+        for file in image.referenced_files() {
+            warnings.push(format!("{} is read as a part of {path}", file.path.display()));
         }
         let size = image.size();
         if let Some(described) = self.described_bytes
@@ -176,6 +180,9 @@ impl OpenDisk {
         self.check_unused().await?;
         self.image.check_complete().await?;
         let source = self.source.clone();
+        // The manifest does not apply to a replacement.
+        let referenced_files =
+            if source.listed.is_empty() { Vec::new() } else { self.image.referenced_files().to_vec() };
         blocking(move || {
             let Some(manifest) = &source.files.manifest else { return Ok(()) };
             let directory = manifest.path.parent().unwrap_or(&manifest.path);
@@ -186,6 +193,13 @@ impl OpenDisk {
             // The descriptor is not compared: people edit it, and it is checked as it is parsed.
             for file in &source.listed {
                 verify_with_manifest(directory, &entry(manifest), &entry(file))?;
+            }
+            // A manifest must list the disk, but may leave out its extents and backing files.
+            for file in &referenced_files {
+                match verify_with_manifest(directory, &entry(manifest), &entry(file)) {
+                    Err(ImportSourceError::Refused { refused: ImageRefusal::NotInManifest { .. }, .. }) => {}
+                    verified => verified?,
+                }
             }
             Ok(())
         })
