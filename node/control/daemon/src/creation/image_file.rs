@@ -23,7 +23,7 @@ use pollux_state::{
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{CreationJob, DiskSource, NewVolume};
+use super::{CreationJob, NewVolume, NewVolumeSource};
 use crate::{
     api_errors::{hold_error, refusal_error},
     host_paths::check_host_paths,
@@ -42,7 +42,7 @@ const CHANGES_MAX: usize = 366;
 const APPLYING: &str = "applying";
 
 /// An open file that has passed all checks that do not read all of it.
-pub(crate) struct ImageFile {
+pub(crate) struct FileImport {
     request: ImportVolume,
     disk: FileDisk,
     /// Incremental exports that are applied on top of the disk.
@@ -56,7 +56,7 @@ enum FileDisk {
     Inspected(InspectedImage),
 }
 
-impl ImageFile {
+impl FileImport {
     /// Approximate number of bytes to read.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes_with_changes(match &self.disk {
@@ -86,7 +86,7 @@ impl ImageFile {
 
 impl CreationService {
     /// Opens the files of an import, in the requested format or a detected one.
-    pub(super) async fn open_file(&self, request: ImportVolume) -> Result<ImageFile, ApiError> {
+    pub(super) async fn open_file(&self, request: ImportVolume) -> Result<FileImport, ApiError> {
         let path = resolve_file(self, &request.path)?;
         let format = request.format;
         let source = blocking(move || match format {
@@ -104,7 +104,7 @@ impl CreationService {
             FileDisk::Inspected(self.inspect(source, &request).await?)
         };
         let changes = changes(self, &request).await?;
-        Ok(ImageFile { request, disk, changes, reports_progress: true })
+        Ok(FileImport { request, disk, changes, reports_progress: true })
     }
 
     async fn inspect(&self, source: SourceImage, request: &ImportVolume) -> Result<InspectedImage, ApiError> {
@@ -114,7 +114,7 @@ impl CreationService {
     /// Creates and fills a volume. Uploaded and unpacked files are deleted afterwards, whatever the result.
     pub(super) async fn import_file(
         &self,
-        file: &ImageFile,
+        file: &FileImport,
         volume: &NewVolume,
         job: &CreationJob,
         journal: &mut VmCreationJournal,
@@ -129,7 +129,7 @@ impl CreationService {
                 FileDisk::Inspected(image) => image.clone(),
                 FileDisk::Compressed(source) => {
                     job.set_phase("unpacking");
-                    let (unpacked, files) = self.unpack(source.clone()).await?;
+                    let (unpacked, files) = self.unpack(source.clone(), file.request.bytes_max).await?;
                     unpacked_files = Some(files);
                     self.inspect(unpacked, &file.request).await?
                 }
@@ -144,26 +144,24 @@ impl CreationService {
         finish_with_uploads(uploads, result).await
     }
 
-    async fn unpack(&self, source: SourceImage) -> Result<(SourceImage, UnpackedFiles), ApiError> {
+    async fn unpack(&self, source: SourceImage, size_max: u64) -> Result<(SourceImage, UnpackedFiles), ApiError> {
         let stop = CancellationToken::new();
         // Dropping this future does not end the blocking task, but the token does.
         let _guard = stop.clone().drop_guard();
         let tool = self.image_tool.clone();
         let mut files = UnpackedFiles::new(self.uploads.clone());
-        let unpacked = blocking(move || source.unpack(&tool, &mut files, &stop).map(|source| (source, files))).await?;
-
-        unpacked.map_err(|error| {
-            let ImageConvertError::NoSpaceToUnpack { path, directory } = &error else { return convert_error(error) };
-            let message = format!("{} does not fit into {} when it is unpacked", path.display(), directory.display());
-            ApiError::new(ErrorCode::InsufficientSpace, message).hint("use another node, or unpack it first")
+        blocking(move || match source.unpack(&tool, &mut files, size_max, &stop) {
+            Ok(unpacked) => Ok((unpacked, files)),
+            Err(error) => Err(unpack_error(error, &files)),
         })
+        .await?
     }
 
     /// Creates and fills the volume of `file`, whose disk is `image`, if that is complete.
     async fn create_from(
         &self,
         image: InspectedImage,
-        file: &ImageFile,
+        file: &FileImport,
         planned: &NewVolume,
         job: &CreationJob,
         journal: &mut VmCreationJournal,
@@ -179,7 +177,7 @@ impl CreationService {
         }
         let image = image.check_complete().await.map_err(convert_error)?;
 
-        let empty = NewVolume::new(planned.name.clone(), size, planned.pools.clone(), DiskSource::Blank);
+        let empty = NewVolume::new(planned.name.clone(), size, planned.pools.clone(), NewVolumeSource::Blank);
         let volume = self.create_empty(&NewVolume { serial: planned.serial.clone(), ..empty }, journal).await?;
         let filling = async {
             let mut held = self.hold_new_volume(volume).await?;
@@ -223,6 +221,13 @@ impl CreationService {
         let comparing = pollux_image::verify_restore(disk, changes, &progress);
         job.report(&progress, APPLYING, comparing).await.map(drop).map_err(convert_error)
     }
+}
+
+fn unpack_error(error: ImageConvertError, files: &UnpackedFiles) -> ApiError {
+    let ImageConvertError::NoSpaceToUnpack { path, directory } = &error else { return convert_error(error) };
+    let when_full = format!("{} does not fit into {} when it is unpacked", path.display(), directory.display());
+    ApiError::new(ErrorCode::InsufficientSpace, files.refusal_message(when_full))
+        .hint("use another node, or unpack it first")
 }
 
 /// The file that a request names: an upload, or one of this host.
