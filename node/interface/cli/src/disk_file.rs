@@ -7,8 +7,8 @@ use std::path::Path;
 
 use pollux_api::ImageFormat;
 use pollux_http::client::ApiClient;
-use pollux_provision::ImageSource;
-use pollux_vm_source::{OpenDisk, needs_other_files};
+use pollux_provision::{ImageSource, disk_upload::source_error};
+use pollux_vm_source::{OpenDisk, check_may_name_files, needs_other_files};
 
 use crate::{
     exit::CliError,
@@ -37,6 +37,7 @@ impl PreparedDisk {
             return Ok(Self { path: upload_if_remote(client, path).await?, streamed: None });
         }
 
+        check_may_name_files(Path::new(&path)).map_err(source_error)?;
         let disk = ImageSource::find(&path, false).await?.open_disk().await?;
         let found = disk.image.format();
         let declared = match format {

@@ -405,12 +405,18 @@ fn a_file_that_may_be_a_raw_disk_cannot_name_other_files() {
         ),
     );
 
-    for file in ["descriptor.raw", "overlay.img", "overlay", "description.raw"] {
+    for file in ["descriptor.raw", "description.raw"] {
         for verb in ["volume import a --pool n1:fast --from", "image add a", "vm import"] {
             cluster.run(&format!("{verb} {dir}/{file}")).failed(2, &["refers to other files", "--format raw"]);
         }
     }
+    for file in ["overlay.img", "overlay"] {
+        let refused = cluster.run(&format!("volume import a --pool n1:fast --from {dir}/{file}"));
+        refused.failed(2, &["refers to other files", "--format raw"]);
+    }
     cluster.assert_empty();
+    // Other hypervisors give their overlays any name.
+    cluster.run(&format!("vm import {dir}/overlay.img --dry-run")).success();
 
     let notes = cluster.run(&format!("volume import a --pool n1:fast --from {dir}/web.ovf")).success().err;
     assert!(notes.contains("web-disk1.vmdk is read") && notes.contains("web-disk1-flat.vmdk is read"), "{notes}");

@@ -16,4 +16,4 @@ mod sftp;
 mod source;
 
 pub use error::SourceError;
-pub use source::{DiskSource, OpenDisk, VmSource, needs_other_files};
+pub use source::{DiskSource, OpenDisk, VmSource, check_may_name_files, needs_other_files};

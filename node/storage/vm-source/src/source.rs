@@ -28,8 +28,8 @@ use crate::{
 
 /// The extensions of a VM's disks that `--format raw` is not meant for, when another of its disks needs that.
 const CONTAINERS: [&str; 7] = ["vmdk", "qcow2", "vhd", "vhdx", "vdi", "qed", "hdd"];
-/// The extensions of descriptions. A file with another may be a raw disk to which its guest has written one.
-const DESCRIPTIONS: [&str; 5] = ["ovf", "vmx", "vmtx", "xml", "conf"];
+/// The extensions of descriptions, and of images that can name other files.
+const REFERRING: [&str; 9] = ["ovf", "vmx", "vmtx", "xml", "conf", "vmdk", "qcow2", "qcow", "qed"];
 
 /// A VM of another hypervisor, or a single disk image.
 pub struct VmSource {
@@ -93,6 +93,24 @@ pub fn needs_other_files(path: &Path) -> bool {
     }
 }
 
+/// Refuses a file that names others, unless its extension says so. For commands that also restore raw disks under any
+/// name: a guest can write a description or an image header to its disk.
+///
+/// # Errors
+/// The file may be a raw disk.
+pub fn check_may_name_files(path: &Path) -> Result<(), SourceError> {
+    if has_any_extension(path, &REFERRING) { Ok(()) } else { Err(untrusted_references(path)) }
+}
+
+fn is_named_raw(path: &Path) -> bool {
+    has_any_extension(path, &["raw"])
+}
+
+fn untrusted_references(path: &Path) -> SourceError {
+    let refused = ImageRefusal::UntrustedReferences { extensions: "the extension of its format" };
+    ImportSourceError::Refused { path: path.to_owned(), refused }.into()
+}
+
 impl VmSource {
     /// Reads the description at a path or an `ssh://` URL. `system` selects one VM of an OVF that has several.
     ///
@@ -112,9 +130,8 @@ impl VmSource {
             .map_err(|reason| SourceError::Description { path: files.main.path.clone(), reason })?;
         let stem = files.main.path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
         let is_described = described.is_some();
-        if is_described && !has_any_extension(&files.main.path, &DESCRIPTIONS) {
-            let refused = ImageRefusal::UntrustedReferences { extensions: ".ovf, .vmx, .vmtx, .xml or .conf" };
-            return Err(ImportSourceError::Refused { path: files.main.path, refused }.into());
+        if is_described && is_named_raw(&files.main.path) {
+            return Err(untrusted_references(&files.main.path));
         }
         let mut vm = described.unwrap_or_else(|| SourceVm::of_disk(&files.main.path));
         if vm.name.is_empty() {
@@ -249,15 +266,15 @@ impl DiskSearch {
         }
 
         let is_device = access.files.status(&file.path).is_ok_and(|status| status.kind == FileKind::BlockDevice);
-        // A replacement has an access of its own. Neither the manifest nor the description applies to it.
+        // A replacement has an access of its own. The manifest does not apply to it.
         let is_replacement = !Arc::ptr_eq(&access, &files.access);
         let listed = if is_replacement { Vec::new() } else { chunks };
         let claim = if is_raw {
             FormatClaim::Raw
-        } else if is_described && !is_replacement && !has_any_extension(&file.path, &["raw"]) {
-            FormatClaim::Image
-        } else {
+        } else if is_named_raw(&file.path) {
             FormatClaim::Unknown
+        } else {
+            FormatClaim::Image
         };
         // The first bytes of a raw disk are the guest's.
         let is_compressed = !disk.is_raw && is_compressed(&file.path, &file.data)?;
