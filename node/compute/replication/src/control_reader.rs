@@ -93,7 +93,7 @@ async fn read(mut recv: RecvStream, sender: &mpsc::Sender<Result<QueuedMessage>>
     let states = Arc::new(Semaphore::new(1));
     loop {
         let received = match receive_message(&mut recv).await {
-            Ok(Some(message)) => with_state(&mut recv, message, &states, contact).await,
+            Ok(Some(message)) => add_device_state(&mut recv, message, &states, contact).await,
             Ok(None) => return,
             Err(error) => Err(error),
         };
@@ -111,7 +111,7 @@ async fn read(mut recv: RecvStream, sender: &mpsc::Sender<Result<QueuedMessage>>
 }
 
 /// Reads the device state that follows `message`, if it has one.
-async fn with_state(
+async fn add_device_state(
     recv: &mut RecvStream,
     message: MessageToTarget,
     states: &Arc<Semaphore>,

@@ -107,7 +107,7 @@ impl DirtyPageReader {
         self.bitmaps.lock().is_invalid = true;
     }
 
-    /// Adds the pages that were shared and not confirmed to `out`.
+    /// Adds the pages that the other node may lack to `out`: all that scans have found, except those it has confirmed.
     pub fn add_unconfirmed_to(&self, out: &mut PageSet) {
         let bitmaps = self.bitmaps.lock();
         for pages in [&bitmaps.unseen, &bitmaps.unconfirmed].into_iter().flatten() {

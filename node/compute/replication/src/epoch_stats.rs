@@ -1,4 +1,4 @@
-//! Lockstep overhead statistics, for display only: no decision depends on them.
+//! Lockstep overhead statistics, for display. They also tell whether a guest has had an epoch recently.
 
 use std::{collections::VecDeque, time::Duration};
 

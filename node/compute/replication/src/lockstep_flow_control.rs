@@ -74,7 +74,7 @@ impl LinkSpeedEstimate {
         Duration::try_from_secs_f64(ran.as_secs_f64() * pages_in_time / pages.max(1) as f64).unwrap_or(Duration::MAX)
     }
 
-    /// The time for which such a guest is paused while these pages are sent.
+    /// The time for which a guest that wrote `pages` while it ran for `ran` stays paused while they are sent.
     pub(crate) fn pause_time(&self, ran: Duration, pages: u64) -> Duration {
         let Some(pages_per_s) = self.pages_per_s else { return Duration::ZERO };
         let transfer = Duration::try_from_secs_f64(pages as f64 / pages_per_s).unwrap_or_default();

@@ -166,7 +166,8 @@ impl MigrationSourceSession {
         self.notify(VmEvent::SessionLost(error.to_string())).await;
     }
 
-    /// Write-protects the memory first, then lists the existing pages: a scan finds everything written later.
+    /// Starts tracking, queues all pages in use for the first round, and opens the streams. Returns the target's
+    /// replies. Tracking starts before the pages are listed, so that a scan finds everything written later.
     async fn connect(&self) -> Result<RecvStream> {
         let reader = self.guest.track().await.map_err(ReplicationError::Tracking)?;
         self.reader.set(reader).map_err(|_| ReplicationError::AlreadyTracked)?;

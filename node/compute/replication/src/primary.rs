@@ -152,6 +152,7 @@ pub struct LockstepPrimary {
     session: Arc<PrimarySession>,
 }
 
+/// The session with one node that receives the guest: the secondary, or a successor during its copy.
 struct PrimarySession {
     services: ReplicationServices,
     guest: Arc<dyn ReplicableGuest>,
@@ -239,6 +240,7 @@ impl LockstepPrimary {
                 // `cancel` means that the session was ended on purpose. Any other failure loses the secondary, and the
                 // guest's output stays held until the log has ended the pair (safety rule 10).
                 running.report_loss(VmEvent::SessionLost(error.to_string()));
+                // Also pauses the guest if too much output piles up until then.
                 running.wait_for_decision().await;
             }
         });
@@ -436,7 +438,8 @@ impl PrimarySession {
         // Keeps the dirty page reader as this pair's trace, in case the secondary is lost and returns with retained
         // memory.
         self.guest.begin_epochs(self.header.op, &copied.reader);
-        // Some retained pages were assumed to be identical without a comparison (safety rule 26).
+        // Some retained pages were assumed to be identical without a comparison. So the first epochs compare all
+        // of the memory, a part each (safety rule 26).
         if copied.is_unverified {
             self.verify();
         }
@@ -475,6 +478,7 @@ impl PrimarySession {
 
             // The guard keeps the secondary's standby from being rebuilt during the pause.
             if let Some((request, _guard)) = pair_change {
+                // Keeps the guest paused until the log has decided, or leaves the request for the next epoch to retry.
                 self.final_epoch(request, epoch, &mut backlog).await?;
                 // The guest runs here again. That pause may have included a wait for the log, so it must not affect the
                 // timing of later epochs.
@@ -485,6 +489,7 @@ impl PrimarySession {
             let ran = schedule.run.since.elapsed();
             let outcome = self.run_epoch(epoch, ran, &schedule.link, &mut backlog).await?;
             let was_sent = outcome.was_sent;
+            // Fails if the link throttles the guest more than its user allows.
             self.schedule_next_epoch(&mut schedule, ran, outcome)?;
 
             // An epoch that was merged into the next leaves the secondary without a complete one.
@@ -643,6 +648,7 @@ impl PrimarySession {
             let pages = differ.len();
             tracing::error!(pages, first, "pages of the secondary differed from the guest's; sending them again");
         }
+        // A reply that no checksums were waiting for does not advance the verification.
         if let Some(compared) = self.verifier.record_result(pages, differ.len() as u64) {
             self.guest.record_verify(compared);
         }

@@ -80,7 +80,7 @@ struct ReplicationSinkSession {
     expected: ExpectedSourceSession,
     events: mpsc::Sender<VmEvent>,
     cancel: CancellationToken,
-    /// Cancelled when every page has arrived: from then on the memory belongs to the guest.
+    /// Cancelled when no more pages are due: a migration has all of them, or the log has a new pair.
     pages_complete: CancellationToken,
     frames: AtomicU64,
     /// When a message or page data last arrived from the source.
@@ -88,7 +88,7 @@ struct ReplicationSinkSession {
     progress: Notify,
     /// The device state, and when the guest was paused.
     state: Mutex<Option<(Bytes, Instant)>>,
-    /// The standby, once it exists.
+    /// The standby. `None` while it is being started or rebuilt.
     guest: watch::Sender<Option<Arc<dyn ReplicableGuest>>>,
     /// The copy came from an earlier pair: epochs start immediately, with or without a standby.
     is_reused: bool,
@@ -294,7 +294,7 @@ impl ReplicationSink {
         Some(PreviousPairGuestCopy { memory: self.memory?, state, paused_at })
     }
 
-    /// Ends the migration on this side.
+    /// Ends the migration or pair on this side.
     pub fn end(self, reason: &str) {
         tracing::debug!(reason, "the target's session has ended");
         self.session.cancel.cancel();
@@ -400,7 +400,7 @@ impl ReplicationSinkSession {
         self.staging.get_or_init(|| Arc::new(EpochStagedMemory::new(memory.clone()))).clone()
     }
 
-    /// The standby. Only a copy that was kept is served before there is one.
+    /// The standby. Fails while it is being rebuilt, or is still starting for a copy from the previous pair.
     fn standby(&self) -> Result<Arc<dyn ReplicableGuest>> {
         self.guest.borrow().clone().ok_or(ReplicationError::NoStandby)
     }
@@ -434,6 +434,7 @@ impl ReplicationSinkSession {
         // A copy from the previous pair needs no initial copy, and must accept epochs even before its standby exists.
         if !self.is_reused {
             self.standby()?.wait_until_reachable().await;
+            // Retained memory is offered to the source, or zeroed if the source knows nothing of such memory.
             self.offer_retained_memory(send, header.traced_pairs.as_deref()).await?;
         }
         send_message(send, &MessageToSource::Ready).await?;
@@ -485,6 +486,7 @@ impl ReplicationSinkSession {
             MessageToTarget::Console { start, bytes } => self.accept_console(stream, ConsoleLog { start, bytes })?,
             // The source gives up the session, or asks this node to take over. Either way the log decides what follows.
             MessageToTarget::Abandon { reason } | MessageToTarget::HandOff { reason } => {
+                // `PeerAbandoned` is for a migration. In a pair, the event is `OwnerLost`.
                 self.report_loss_as(reason, VmEvent::PeerAbandoned).await;
                 return Ok(ControlFlow::Break(()));
             }

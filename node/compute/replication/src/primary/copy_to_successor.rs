@@ -64,6 +64,7 @@ impl PairSuccessorSession {
                 *self.copied.lock() = Some(copied);
                 let _ = session.events.send(VmEvent::SuccessorCopied { op: session.header.op }).await;
             }
+            // `report_loss` turns this into `SuccessorLost`, so the current pair is not affected.
             Err(error) => session.report_loss(VmEvent::SessionLost(error.to_string())),
         }
     }

@@ -235,6 +235,7 @@ impl PrimarySession {
             // Awaited even if the epoch is merged: later copies of these pages must not overtake them.
             EpochPageTransfer::Sending(task) => self.with_ack_timeout(task).await???,
             EpochPageTransfer::Buffered(mut buffer) if resumable => {
+                // Also removes the pages from `dirty` that the secondary already has with this content.
                 buffer.delta_encode(&mut dirty, &mut backlog.cache);
                 self.with_ack_timeout(Box::pin(self.send_pages(epoch, dirty.clone(), Arc::new(buffer)))).await??
             }
@@ -278,6 +279,7 @@ impl PrimarySession {
         let may_release = protects && !self.lost.is_cancelled();
         // `release` fails if the acknowledgement missed the fence's deadline.
         if may_release && !self.guest.release(epoch).await {
+            // The output then waits for the next epoch. Repeated lateness is an error, which ends the pair.
             self.on_late_ack(epoch, noted_at, backlog)?;
         } else {
             backlog.late_acks = 0;
@@ -316,6 +318,7 @@ impl PrimarySession {
     /// Takes the changes of a paused guest: its dirty pages are collected while QEMU saves its devices.
     async fn snapshot(self: &Arc<Self>, epoch: u64, backlog: &mut SecondaryBacklog) -> Result<EpochSnapshot> {
         let state = async {
+            // This also ends the epoch for the guest's output and disk writes: later ones belong to the next.
             let state = self.guest.checkpoint(epoch).await;
             tracing::trace!(epoch, "devices saved");
             state
@@ -389,6 +392,7 @@ impl PrimarySession {
 
         // A task of its own sends them while QEMU is still saving.
         let session = self.clone();
+        // Encoding removes the pages from `changed` that the secondary already has with this content.
         let mut changed = set.clone();
         buffer.delta_encode(&mut changed, cache);
         let sending = async move { session.send_pages(epoch, changed, Arc::new(buffer)).await };
@@ -426,7 +430,7 @@ impl PrimarySession {
         Ok(packed_bytes)
     }
 
-    /// Waits until the secondary has `acknowledged` this epoch.
+    /// Waits until the other node has `acknowledged` this epoch, or in a pair change this number of final states.
     pub(super) async fn wait_for_ack(&self, mut acknowledged: watch::Receiver<u64>, epoch: u64) -> Result<()> {
         // The sender lives as long as this.
         let waiting = async { acknowledged.wait_for(|acknowledged| *acknowledged >= epoch).await.is_ok() };

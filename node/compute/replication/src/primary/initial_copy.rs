@@ -83,6 +83,7 @@ impl PrimarySession {
         self.connect().await?;
         // A standby takes time to start; the core gives up on one that never does.
         let _ = self.standby_ready.subscribe().wait_for(|ready| *ready).await;
+        // Output is released only by an acknowledgement within the fence's deadline, so a slow link is refused now.
         self.check_latency().await?;
 
         // Every page in use, or fewer if the secondary has retained memory.
@@ -145,6 +146,7 @@ impl PrimarySession {
                 if !may_throttle && left <= BUFFER_PAGES_MAX / 2 {
                     return Ok(());
                 }
+                // Halves the time in which the guest may run. Fails if its user does not allow that much throttling.
                 let percent = copied.throttle.as_ref().map_or(0, InitialCopyGuestThrottle::percent);
                 copied.throttle = Some(self.throttle(InitialCopyGuestThrottle::next_step(percent))?);
             }
@@ -214,6 +216,7 @@ impl PrimarySession {
     /// Pauses the guest briefly to copy its device state and all unsent pages, so that both are of the same moment.
     /// `pending` has the pages that earlier scans found.
     async fn trial_snapshot(&self, reader: &DirtyPageReader, mut pending: PageSet) -> Result<TrialLoadCheckpoint> {
+        // Flushes the disks while the guest still runs, which shortens the pause.
         self.guest.prepare_pause().await;
         self.guest.pause_to_save().await?;
         let paused_at = Instant::now();

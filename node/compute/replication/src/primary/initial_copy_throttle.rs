@@ -39,6 +39,7 @@ impl InitialCopyGuestThrottle {
 async fn run_throttle(guest: Arc<dyn ReplicableGuest>, released: CancellationToken, pause: Duration) {
     while released.run_until_cancelled(sleep(CYCLE.saturating_sub(pause))).await.is_some() {
         let began = Instant::now();
+        // A failed pause needs no resume. The throttle ends, and the copy goes on without it.
         if guest.pause_briefly().await.is_err() {
             return;
         }

@@ -180,6 +180,7 @@ impl PrimarySession {
             Ok(Some(state)) => {
                 // `epoch` counts within this session, but the guest's volumes keep counting across pairs.
                 match self.distribute_state(&request, self.base_epoch + epoch, state, paused_at, backlog).await {
+                    // Fails only if the next pair's session has taken the guest, so skipping the resume is right.
                     Ok(paused) => self.stay_paused_until_decided(request.op, paused).await?,
                     Err(reason) => self.give_up_pair_change(request.op, reason).await,
                 }
@@ -228,6 +229,7 @@ impl PrimarySession {
         Ok(())
     }
 
+    /// Withdraws the request for the pair change `op`, and reports its failure. The current pair continues.
     async fn give_up_pair_change(&self, op: OpId, reason: ReplicationError) {
         // A request for a later succession may have replaced this one, and must stay.
         self.pair_change.requested.send_if_modified(|request| request.take_if(|request| request.op == op).is_some());

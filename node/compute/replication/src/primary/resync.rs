@@ -105,6 +105,7 @@ impl PrimarySession {
     /// guest's.
     pub(super) fn on_digest_reply(&self, pages: Vec<u64>) {
         self.retained_offer.send_modify(|offer| {
+            // Digests are sent only after an offer, so without one this reply answers nothing.
             let Some(offer) = offer else { return };
             for page in pages {
                 // The numbers come from another node, and must fit the page set.

@@ -71,13 +71,13 @@ pub(super) struct SecondaryCheckpoint {
     state: Bytes,
     /// The time at which it arrived. `None`: there is none, or it is being applied.
     received_at: Option<Instant>,
-    /// No state of this owner has been tried yet.
+    /// A trial load has yet to pass, because the owner, the standby or the guest's devices are new.
     needs_trial: bool,
     /// The pages of the epochs since the one that is being tried.
     deferred_epochs: Option<Vec<StagedEpoch>>,
     /// The owner waits for the trial of a new standby.
     is_rebuilding: bool,
-    /// The standby was told that its memory has every epoch that was acknowledged. `None`: it was told nothing.
+    /// The standby's last information on whether its memory has every acknowledged epoch. `None`: it was told nothing.
     marked_synced: Option<bool>,
     /// Console output that no standby has got yet.
     console: Vec<ConsoleLog>,
@@ -121,7 +121,7 @@ impl SecondaryCheckpoint {
 
     /// Takes the buffered pages of a complete epoch, and writes them to the standby's memory. While a trial load reads
     /// that memory, they are set aside in `deferred_epochs` instead.
-    fn take_pages(&mut self, staging: &EpochStagedMemory) -> Result<()> {
+    fn apply_or_defer_pages(&mut self, staging: &EpochStagedMemory) -> Result<()> {
         let pages = staging.take();
         let Some(deferred) = &mut self.deferred_epochs else { return self.apply(staging, [pages]) };
 
@@ -184,26 +184,27 @@ impl ReplicationSinkSession {
         }
         self.flush_console(&mut copy);
         // Records whether the memory, if it is retained, can count as this pair's last epoch (safety rule 26).
-        self.mark_synced(&mut copy);
+        self.report_sync_status(&mut copy);
         Some(copy)
     }
 
     /// Tells the standby whether its memory has every epoch that was acknowledged, unless it knows. If the memory is
     /// retained later, only such memory may name this pair and skip the full comparison (safety rule 26).
-    fn mark_synced(&self, copy: &mut SecondaryCheckpoint) {
+    fn report_sync_status(&self, copy: &mut SecondaryCheckpoint) {
         // During a trial load, acknowledged epochs wait in `deferred_epochs` and are not in the memory.
         let has_all = copy.is_complete() && copy.deferred_epochs.is_none();
         // Epochs count from 1, so at 0 the memory has none of this pair yet.
         if copy.epoch == 0 || copy.marked_synced == Some(has_all) {
             return;
         }
+        // A standby that is still starting is told with a later epoch.
         let Ok(standby) = self.standby() else { return };
         copy.marked_synced = Some(has_all);
         standby.mark_synced(has_all.then_some(self.expected.op));
     }
 
-    /// Drops the standby and its trial load, and asks the VM's state machine for one with these `devices`. The memory
-    /// stays, and epochs continue meanwhile (safety rule 27).
+    /// Drops the standby, and asks the VM's state machine for one with these `devices`. The memory stays, and epochs
+    /// continue meanwhile (safety rule 27).
     pub(super) async fn rebuild_standby(&self, devices: MigrationStandbyDevices) -> Result<()> {
         let (mut copy, staging) = self.lock_checkpoint().await?;
         if copy.closed {
@@ -227,6 +228,7 @@ impl ReplicationSinkSession {
         Ok(())
     }
 
+    /// Passes the console output of complete epochs to the standby. Without a standby, the output stays in `copy`.
     fn flush_console(&self, copy: &mut SecondaryCheckpoint) {
         if let Ok(standby) = self.standby() {
             for log in copy.console.drain(..) {
@@ -253,9 +255,11 @@ impl ReplicationSinkSession {
             return Ok(());
         }
 
+        // Fails unless this epoch directly follows the last one.
         let state = copy.decode_next_state(epoch, state, is_state_delta)?;
         // The last trial says nothing about a state with other devices. The primary is told before the acknowledgement,
-        // so that it starts no pair change until the new trial has passed (safety rule 27).
+        // so that it starts no pair change until the new trial has passed (safety rule 27). The check fails on a state
+        // that no hotplug can explain, since a takeover could not load it.
         if !copy.needs_trial && self.has_other_devices(epoch, &state, may_hotplug)? {
             copy.needs_trial = true;
             send_message(send, &MessageToSource::TrialStarted).await?;
@@ -263,7 +267,7 @@ impl ReplicationSinkSession {
         tracing::trace!(epoch, "taken");
         failpoints::at(Failpoint::EpochTaken).await;
 
-        copy.take_pages(staging)?;
+        copy.apply_or_defer_pages(staging)?;
         copy.console.extend(console);
         self.flush_console(&mut copy);
         copy.epoch = epoch;
@@ -284,7 +288,9 @@ impl ReplicationSinkSession {
             // The trial reads the memory, so later epochs are set aside until it ends.
             copy.deferred_epochs = Some(Vec::new());
         }
-        self.mark_synced(&mut copy);
+        // Tells the standby whether its memory has every acknowledged epoch, which is not so during a trial. Only such
+        // memory can skip the full comparison if it is retained for a later pair (safety rule 26).
+        self.report_sync_status(&mut copy);
         drop(copy);
 
         let Some(slice) = slice else { return Ok(()) };
@@ -325,7 +331,7 @@ impl ReplicationSinkSession {
         send_message(send, &MessageToSource::Acknowledged { epoch }).await
     }
 
-    /// The reason, if a trial has failed.
+    /// Logs a failed trial, and returns its reason.
     pub(super) fn trial_error(&self, result: GuestResult<()>) -> Option<ReplicatedGuestError> {
         let why = result.err()?;
         tracing::error!(
@@ -350,7 +356,8 @@ impl ReplicationSinkSession {
         }
 
         copy.needs_trial = false;
-        self.mark_synced(&mut copy);
+        // The standby's memory has every acknowledged epoch again, which matters if it is retained (safety rule 26).
+        self.report_sync_status(&mut copy);
         // The primary asked for this standby because of a device change, and is waiting to go on with it.
         if copy.is_rebuilding {
             copy.is_rebuilding = false;

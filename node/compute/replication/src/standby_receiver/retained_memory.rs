@@ -18,6 +18,7 @@ impl ReplicationSinkSession {
     /// Offers any retained memory to a primary with these `traces`. Zeroes it if the primary cannot use it.
     pub(super) async fn offer_retained_memory(&self, send: &mut SendStream, traces: Option<&[OpId]>) -> Result<()> {
         let standby = self.standby()?;
+        // Without an offer, the primary takes the memory to be all zeros, as that of a fresh standby is.
         let Some(RetainedMemoryInfo { trace }) = standby.retained_memory() else { return Ok(()) };
         // The local trace lists the pages written here since an earlier pair's last epoch. It helps only if the primary
         // has a trace of the same pair.
