@@ -159,14 +159,14 @@ pub struct VmCore {
     pub(crate) last_read_ms: u32,
     /// Throttling of the guest in percent, according to the effects so far.
     throttle_percent: u8,
-    /// A migration that failed on this node, its target, before the guest could run, with the reason.
+    /// The migration, pair or succession whose copy on this node failed before its guest could run, with the reason.
     pub(crate) failed_op: Option<(OpId, String)>,
     /// The incoming migration whose guest an earlier incarnation definitely never resumed.
     pub(crate) unused_standby: Option<OpId>,
     /// The time at which a leader was last lost or found. Before that, others may have had nobody to send their
     /// proposals to.
     pub(crate) leader_changed_at: Millis,
-    /// The takeover by this node after which the guest certainly never ran here.
+    /// The pair whose guest certainly never ran here. If its takeover is committed, this node may report it as failed.
     pub(crate) failed_takeover: Option<OpId>,
     /// The generation of the kept guest: from the previous incarnation, or from this one after a failed takeover.
     pub(crate) kept_generation: Option<Generation>,
@@ -186,7 +186,7 @@ pub struct VmCore {
     shutdown_seen_at: Option<Millis>,
     /// True if this daemon is about to exit.
     pub(crate) exiting: bool,
-    /// True if no secondary has taken the guest over since then.
+    /// True if the exiting daemon has waited in vain for a secondary to take the guest over and run it.
     pub(crate) handoff_timed_out: bool,
 }
 
@@ -308,7 +308,7 @@ impl VmCore {
         matches!(self.role, VmRole::Running(_)) && self.view.vm.as_ref().is_some_and(protects)
     }
 
-    /// True if the guest is here, paused, and its secondary has taken it over and may not run it yet.
+    /// True if the guest is paused here because its secondary has taken it over, and has not yet reported it running.
     fn is_taken_over(&self) -> bool {
         let Some(record) = &self.view.vm else { return false };
         let was_taken_from_me = record.takeover.is_some_and(|takeover| takeover.previous_owner == self.me);
@@ -503,6 +503,7 @@ impl VmCore {
             return;
         }
         let Some(mut record) = self.view.vm.clone() else { return };
+        // An entry that does not fit this record is left to the local log.
         if !record.apply_committed(self.me, generation, &proposal.command) {
             return;
         }
@@ -596,6 +597,7 @@ impl VmCore {
 
         self.proposals.retain(|proposal| {
             let command = &proposal.command;
+            // Despite its name, `migration_op` also gives the operation of an entry about a takeover or a succession.
             let obsolete = command.expected_generation().is_some_and(|(_, expect)| Some(expect) != generation)
                 || command.migration_op().is_some_and(|op| !open_ops.contains(&Some(op)));
             if obsolete {
@@ -677,8 +679,8 @@ impl VmCore {
         fx.push(VmEffect::Propose { ticket, command: command.into() });
     }
 
-    /// Proposes `CommitToLease` unless the log already records that this node runs the VM only under a lease (safety
-    /// rule 6).
+    /// Proposes `CommitToLease`, this node's promise to run the VM only under a lease (safety rule 6), if that is due:
+    /// the VM needs a lease and the log lacks the promise, or a takeover has yet to be reported as complete.
     pub(crate) fn commit_to_lease(&mut self, fx: &mut Effects, record: &VmRecordForActor, generation: Generation) {
         if record.must_commit_to_lease() {
             self.propose(
@@ -823,8 +825,8 @@ impl QuorumViewConfirmation {
 }
 
 impl VmRecordForActor {
-    /// Applies the effect of the committed `command` of `me` before the local log has it. Returns `false` if the local
-    /// log is newer and takes precedence: a retried proposal gets its original result, however late.
+    /// Applies the effect of the committed `command` of `me` before the local log has it. Returns `false` if it does
+    /// not fit this record, as when the local log is newer: a retried proposal gets its original result, however late.
     fn apply_committed(&mut self, me: Owner, generation: Generation, command: &Command) -> bool {
         let Command::Vm(entry) = command else { return false };
         // The command was decided for one generation, and says nothing about a record at another.

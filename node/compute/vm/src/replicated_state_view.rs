@@ -128,6 +128,7 @@ fn record_of(state: &ClusterState, vm: &Vm) -> VmRecordForActor {
     }
 }
 
+/// True if no shutdown defers the start of `vm`, and all of its volumes are ready.
 fn is_ready(state: &ClusterState, vm: &Vm) -> bool {
     !state.is_start_deferred(vm) && vm.spec.disks.iter().all(|disk| state.not_ready_reason(disk.volume).is_none())
 }

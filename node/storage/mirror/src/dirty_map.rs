@@ -142,6 +142,7 @@ impl ReplicaDirtyBitmaps {
         Ok(DirtyMapRecord::Missing(replica, VolumeChunkSet::from(&self.active)))
     }
 
+    /// Fails if `replica` needs a new bitmap of missing data, and there is no room for one.
     fn check_capacity(&self, replica: ReplicaId) -> Result<(), DirtyMapError> {
         if !self.missing.contains_key(&replica) && self.missing.len() >= MISSING_REPLICAS_MAX {
             return Err(DirtyMapError::TooMany(self.missing.len()));

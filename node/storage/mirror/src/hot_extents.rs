@@ -51,12 +51,13 @@ impl HotExtents {
         self.mark_unflushed(range);
     }
 
-    /// Some data in the range is not on stable storage everywhere.
+    /// Counts a change of `range` as ended, so that its hot extents settle only after a flush that begins later.
     pub(crate) fn mark_unflushed(&mut self, range: &Range<u64>) {
         // The clock counts changes. A flush covers only the value at its start, so one in flight cannot clear these
         // marks.
         self.ended_changes += 1;
         for extent in ExtentSet::indices(range) {
+            // This only delays settling, and a cold extent has no mark that could settle.
             if let Some(hot) = self.hot.get_mut(&extent) {
                 hot.last_change = self.ended_changes;
             }
@@ -73,7 +74,7 @@ impl HotExtents {
         }
     }
 
-    /// Adds extents that may differ although nothing was changed in them here.
+    /// Makes extents hot without counting a change: they need a repair, or a replica may still have them marked.
     pub(crate) fn add_diverged(&mut self, extents: &ExtentSet) {
         for extent in extents.iter() {
             self.hot.entry(extent).or_default();

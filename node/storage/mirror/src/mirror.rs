@@ -480,12 +480,13 @@ impl Mirror {
         if let ReplicaOpPurpose::Request(request) = purpose {
             self.on_request_part_done(request, replica, outcome.clone());
         }
+        // Any failure takes the replica out of service, unless it is the last member with all data.
         if let Err(failure) = &outcome {
             self.fail_replica(replica, failure, fx);
         }
 
         match (purpose, &outcome) {
-            // A checkpoint is a flush that saves the progress of a resync.
+            // This flush saves the progress of a resync.
             (ReplicaOpPurpose::ResyncFlush, Ok(())) => self.on_resync_flush_done(replica, tag, fx),
             (ReplicaOpPurpose::ResyncFlush, Err(_)) => {
                 self.resync_flushes.remove(&tag);

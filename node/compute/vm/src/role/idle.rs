@@ -26,8 +26,8 @@ const NEVER_RAN: &str = "its daemon was restarted before the guest ran there";
 pub(crate) struct IdleRole {
     /// The time at which the role began; the delay after failed starts counts from here.
     since: Millis,
-    /// When it first saw that an earlier incarnation was migrating the VM away, or that the pair's other node must
-    /// continue the guest.
+    /// When it began to wait for another node: the target of an earlier incarnation's migration, a secondary that is to
+    /// take over, or an owner that is to end the pair.
     waiting_since: Option<Millis>,
     /// The time at which it first let VMs of higher priority start before this one.
     yielding_since: Option<Millis>,
@@ -187,7 +187,7 @@ impl IdleRole {
         if record.leases_supported && core.kept_generation == Some(record.generation) {
             // The guest was kept at the current generation, so it has not run since, and `ResumeKeptGuest` claims it
             // for this incarnation. No target can have a copy: a guest is kept only after its migration has ended.
-            return propose_continue(core, fx, record);
+            return claim_kept_guest(core, fx, record);
         }
 
         let migrating = matches!(record.phase, VmOwnershipPhase::Migrating { .. });
@@ -218,7 +218,8 @@ impl IdleRole {
         }
     }
 
-    /// This node is to hold the lockstep copy of a VM that another one runs.
+    /// Prepares to hold the lockstep copy of a VM that another node runs. Returns `None` if this node cannot, or has
+    /// lost that copy; the pair then has to end.
     fn become_secondary(
         &mut self,
         core: &mut VmCore,
@@ -276,7 +277,8 @@ impl IdleRole {
         }
     }
 
-    /// This node is to get a copy beside the secondary's, and then take a place in the pair.
+    /// Prepares to receive a copy beside the secondary's, and then take a place in the pair. Calls the succession off
+    /// if this node has already failed at it or is shutting down.
     fn become_successor(
         core: &mut VmCore,
         fx: &mut Effects,
@@ -313,7 +315,7 @@ impl IdleRole {
             // (safety rule 17).
             let kept = core.kept_generation.is_some_and(|kept| record.kept_generation(kept, me.node).is_some());
             if takeover.guest_never_ran && kept && !core.is_shutting_down() {
-                propose_continue(core, fx, record);
+                claim_kept_guest(core, fx, record);
             }
             return true;
         }
@@ -363,6 +365,7 @@ impl IdleRole {
         if_future(core, self.yielding_since? + core.timeouts.priority_wait_ms)
     }
 
+    /// The time until which an owner without its guest waits for the secondary to take over.
     fn takeover_deadline(&self, core: &VmCore) -> Millis {
         lockstep_primary::takeover_deadline(core, self.waiting_since.unwrap_or(core.now))
     }
@@ -474,7 +477,7 @@ fn claim(core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor) {
     core.propose(fx, VmCommand::Claim { vm: core.vm, expect: record.generation, incarnation: core.me.incarnation });
 }
 
-fn propose_continue(core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor) {
+fn claim_kept_guest(core: &mut VmCore, fx: &mut Effects, record: &VmRecordForActor) {
     core.propose(
         fx,
         VmCommand::ResumeKeptGuest { vm: core.vm, expect: record.generation, incarnation: core.me.incarnation },

@@ -120,8 +120,8 @@ impl KeptGuestRole {
         RoleTransition::Stay(VmRole::KeptGuest(self))
     }
 
-    /// Another incarnation owns the VM. If it is the secondary, which may fail before resuming the guest, this copy is
-    /// preserved. It never runs before the log records that the takeover failed.
+    /// This incarnation no longer owns the VM. If the secondary has taken it over, this copy is preserved, because the
+    /// secondary may fail before resuming the guest. It never runs before the log records that the takeover failed.
     fn step_after_takeover(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
         let takeover = match core.view.vm.as_ref().and_then(|record| record.takeover_from(core.me.node)) {
             Some(takeover) if takeover.previous_owner == core.me => takeover,

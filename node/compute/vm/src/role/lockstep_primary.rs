@@ -122,6 +122,7 @@ impl PrimaryPairing {
     /// The guest is about to be paused for another reason: an unfinished copy is abandoned, and begun again afterwards.
     pub(super) fn abandon_initial_copy(&mut self, fx: &mut Effects) {
         if let Some(session) = &mut self.session {
+            // Only a guest without a protecting pair needs a lease, so ending its session costs no protection.
             let why = "its owner temporarily lost its lease";
             session.loss_reason.get_or_insert_with(|| why.into());
             fx.push(VmEffect::Disconnect { reason: why.into() });

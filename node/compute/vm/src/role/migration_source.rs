@@ -204,7 +204,7 @@ impl MigrationSourceRole {
         }
     }
 
-    /// Another node owns the VM: discards this copy.
+    /// Discards this copy, because the VM has another owner, has stopped or was deleted.
     fn on_ownership_lost(mut self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
         self.disconnect(fx, "the migration is over");
         core.discard_machine(fx)
@@ -264,7 +264,8 @@ impl MigrationSourceRole {
             return transition;
         }
 
-        // Without the commitment, the VM could not restart elsewhere if this host died during the migration.
+        // If the VM needs a lease, promise to obey it. Without that, it could not restart elsewhere if this host died
+        // during the migration.
         core.commit_to_lease(fx, record, self.generation);
         self.check_reasons_to_abort(core, record);
 

@@ -43,7 +43,8 @@ pub(crate) struct RunningRole {
     pairing: PrimaryPairing,
     /// The time at which it was handed to its secondary.
     handed_off_at: Option<Millis>,
-    /// Its lease has expired.
+    /// Set while the guest waits to be resumed: its lease has expired, a resume has failed and is retried, or it could
+    /// not be kept.
     lease_pause: Option<ExpiredLeasePause>,
     /// The deadline for retrying the resume. Set if there is no other copy and the guest has not run here yet.
     resume_deadline: Option<Millis>,
@@ -132,6 +133,7 @@ impl RunningRole {
 
     /// True while the guest is paused, not yet resumed on its new host, or slowed down for a memory copy.
     pub(crate) fn is_stalled(&self) -> bool {
+        // The NICs are announced as soon as the guest has resumed, so a pending announcement means that it has not.
         self.must_announce_nics || self.lease_pause.is_some() || self.pairing.is_copying()
     }
 
@@ -257,7 +259,8 @@ impl RunningRole {
         if core.keeps_guests_on_exit && is_paused && !needs_disk_rollback && self.is_standalone(record) {
             return RoleTransition::Switch(VmRole::KeptGuest(KeptGuestRole::paused(self.generation)));
         }
-        // Nothing below happens while the guest is paused for lack of a lease. A guest that is off needs none.
+        // Nothing below happens while the guest is paused for lack of a lease, or waits for another attempt to resume
+        // it. A guest that is off needs neither.
         if !self.powered_off && self.pause_without_lease(core, fx) {
             return RoleTransition::Stay(VmRole::Running(self));
         }
@@ -267,6 +270,7 @@ impl RunningRole {
             self.must_announce_nics = false;
             fx.push(VmEffect::AnnounceNics);
         }
+        // If the guest came by a migration, tell the log once it runs here.
         self.report_arrival(core, fx, record);
         // Not before the guest runs: after a takeover, `CommitToLease` lets the former primary discard its copy.
         if self.resumed {
@@ -332,6 +336,7 @@ impl RunningRole {
         }
     }
 
+    /// Presses the power button once the guest runs, and again every [`POWER_BUTTON_RETRY_MS`].
     fn press_power_button(&mut self, core: &VmCore, fx: &mut Effects) {
         if self.resumed && self.button_pressed_at.is_none_or(|at| core.now >= at + POWER_BUTTON_RETRY_MS) {
             self.button_pressed_at = Some(core.now);
@@ -431,8 +436,9 @@ impl RunningRole {
         }
     }
 
-    /// Another incarnation owns the VM. If it is the secondary, this copy is kept until the guest runs there (safety
-    /// rule 17).
+    /// This incarnation no longer owns the VM, so its copy is discarded, with two exceptions. After a lockstep
+    /// migration it may become the secondary's. After a takeover it is kept until the guest runs on the new owner
+    /// (safety rule 17).
     fn on_ownership_lost(self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
         // In a planned migration of a lockstep VM, this node may stay in the pair as the secondary.
         if let Some(transition) = self.on_pair_changed(core, fx) {

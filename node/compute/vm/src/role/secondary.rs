@@ -159,6 +159,7 @@ impl SecondaryRole {
             return self.leave(core, fx, "the pair has ended");
         }
 
+        // A late standby or first connection sets `failure`. If the owner of a reused copy is late, it is suspected.
         self.check_timeouts(core);
         if let Some(why) = self.failure.take() {
             // The owner notices, and continues without this node.
@@ -186,7 +187,8 @@ impl SecondaryRole {
         RoleTransition::Stay(VmRole::Secondary(self))
     }
 
-    /// The migration `op` has made this node the owner.
+    /// Passes the copy to the role of a new primary, since the migration `op` has made this node the owner. A copy that
+    /// has failed is discarded instead, and the idle role reports the reason.
     fn become_primary(mut self, core: &mut VmCore, fx: &mut Effects, op: OpId) -> RoleTransition {
         if let Some(why) = self.failure.take() {
             core.failed_op = Some((op, why.clone()));
@@ -279,8 +281,8 @@ impl SecondaryRole {
         RoleTransition::Switch(VmRole::Running(RunningRole::taken_over(record.generation, deadline)))
     }
 
-    /// Reuses the copy if a new pair has this node as its secondary. No other pair protects without a session of this
-    /// role.
+    /// Joins a new pair that has this node as its secondary, and keeps the copy for it. A pair can protect before this
+    /// role has joined it only if it results from a succession, in which the copy stays valid.
     fn follow_pair(&mut self, core: &VmCore, fx: &mut Effects, record: &VmRecordForActor) {
         let Some(pair) = record.protecting_pair() else { return };
         let Some(from) = record.phase.owner() else { return };
@@ -329,6 +331,7 @@ impl SecondaryRole {
         core.discard_machine(fx)
     }
 
+    /// The time by which the standby of a new copy must be ready and the owner connected.
     fn setup_deadline(&self, core: &VmCore) -> Option<Millis> {
         // A reused copy may be the last one. Its standby becomes ready or fails by itself.
         if self.is_copy_reused || (self.standby_ready && self.connected) {

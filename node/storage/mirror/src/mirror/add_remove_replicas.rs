@@ -34,7 +34,7 @@ impl Mirror {
     pub(super) fn retire_replica(&mut self, replica: ReplicaId, fx: &mut Vec<MirrorEffect>) {
         if self.peers.contains_key(&replica) {
             self.fail_replica(replica, &ReplicaOpError::Io("it is being removed".to_string()), fx);
-            // The last healthy replica stays.
+            // `fail_replica` spares the last member with all data, so that one is not retired either.
             if !self.is_healthy(replica) {
                 self.retired.insert(replica);
             }
@@ -83,13 +83,13 @@ impl Mirror {
         }
         // It may have been the only member with some acknowledged write.
         if was_member {
-            self.check_data_loss(fx);
+            self.stop_if_data_lost(fx);
         }
     }
 
     /// If another node removed the last replica with every acknowledged write, acknowledged data is lost. The mirror
     /// then stops, because the guest must not continue on a disk that lacks its writes (safety rule 12).
-    pub(super) fn check_data_loss(&mut self, fx: &mut Vec<MirrorEffect>) {
+    pub(super) fn stop_if_data_lost(&mut self, fx: &mut Vec<MirrorEffect>) {
         let mut members = self.peers.values().filter(|peer| peer.state == ReplicaSyncState::Member);
         let Some(first) = members.next() else { return self.stop(MirrorStopReason::Evicted, fx) };
 
@@ -129,8 +129,8 @@ impl Mirror {
         self.bitmap_updates.insert(tag, (member, outside));
     }
 
-    /// A member has replied to a bitmap update. If it failed, it leaves the set and does not matter. The bitmap has the
-    /// data that the replica `outside` lacks. Its resync starts once all members have stored it.
+    /// Handles a member's reply to a bitmap update. The bitmap has the data that the replica `outside` lacks. Its
+    /// resync starts once all members that remain healthy have stored it.
     pub(super) fn on_bitmap_stored(
         &mut self,
         tag: ReplicaOpTag,

@@ -66,7 +66,7 @@ impl Mirror {
         }
     }
 
-    /// True if some member has answered all of its updates.
+    /// True if some healthy member has answered every update of its changed blocks.
     pub(super) fn has_updated_member(&self) -> bool {
         let updates = self.change_updates.iter().filter_map(|tag| self.pending_ops.get(tag));
         self.healthy_replicas().iter().any(|member| updates.clone().all(|update| update.replica != *member))

@@ -170,7 +170,7 @@ impl Mirror {
     }
 
     /// Ends a comparison whose new replica has failed: it is filled again, partly behind the compared position.
-    fn check_new_replica(&mut self, fx: &mut Vec<MirrorEffect>) {
+    fn stop_if_new_replica_failed(&mut self, fx: &mut Vec<MirrorEffect>) {
         let Some(comparison) = &mut self.comparison else { return };
         let Some(new) = &mut comparison.new_replica else { return };
         // The comparison may start before the copy does. So a replica that gets no writes has failed only if it got
@@ -188,6 +188,7 @@ impl Mirror {
         }
     }
 
+    /// The largest piece to compare now, in bytes: whole chunks, and at least one.
     fn piece_bytes_max(&self) -> u64 {
         (self.piece_bytes - self.piece_bytes % DIRTY_CHUNK_BYTES).max(DIRTY_CHUNK_BYTES)
     }
@@ -210,7 +211,7 @@ impl Mirror {
     }
 
     /// True if changes of this range are held back for a comparison.
-    pub(super) fn is_write_blocked(&self, range: &Range<u64>) -> bool {
+    pub(super) fn comparison_blocks_writes(&self, range: &Range<u64>) -> bool {
         let blocked = self.comparison.as_ref().and_then(|comparison| comparison.blocked.as_ref());
         blocked.is_some_and(|blocked| overlap(&blocked.piece, range))
     }
@@ -308,7 +309,7 @@ impl Mirror {
 
     /// Begins with as many pieces as is possible now.
     pub(super) fn compare_next(&mut self, fx: &mut Vec<MirrorEffect>) {
-        self.check_new_replica(fx);
+        self.stop_if_new_replica_failed(fx);
         self.compare_first(fx);
         while let Some(range) = self.next_piece() {
             self.begin_round(range, fx);

@@ -162,7 +162,7 @@ impl Mirror {
         let mut is_blocked = self.is_blocked(range, is_write);
         if is_blocked && self.now.saturating_sub(since) >= STALL_MS {
             let yielded = self.yield_to_guest(range, fx);
-            // Stragglers are acknowledged writes that only a resyncing replica has yet to finish.
+            // Stop waiting for acknowledged writes that only a resyncing replica has yet to finish.
             let abandoned = self.abandon_non_member_writes(range, fx);
             if yielded || abandoned {
                 is_blocked = self.is_blocked(range, is_write);
@@ -180,7 +180,7 @@ impl Mirror {
 
     /// True if a request has to wait for something in flight, or about to begin.
     fn is_blocked(&self, range: &Range<u64>, is_write: bool) -> bool {
-        self.range_locks.conflicts(range, is_write) || (is_write && self.is_write_blocked(range))
+        self.range_locks.conflicts(range, is_write) || (is_write && self.comparison_blocks_writes(range))
     }
 
     /// Stops waiting for changes that have been answered and are only in flight to replicas outside the set: those lack
@@ -352,8 +352,7 @@ impl Mirror {
             if outcome.is_err() && peer.state != Member {
                 peer.missing.insert(&io.request.range);
             }
-            // A checkpoint that is in flight there may not cover this write. A checkpoint is a flush that saves the
-            // progress of a resync.
+            // A flush that saves the progress of the resync may be in flight there, and may not cover this write.
             if outcome.is_ok() && peer.state == Resyncing {
                 peer.unflushed.union(&ExtentSet::covering(&io.request.range));
             }
@@ -504,6 +503,7 @@ impl Mirror {
             // need no copy after a crash. At least `keep` stay marked, because marking them again would delay the
             // guest.
             let keep = self.hot_target();
+            // None may settle while a join notice or a bitmap update relies on the marks (`can_settle`).
             if self.hot_extents.len() > keep && self.can_settle() {
                 self.settle(covers, keep, fx);
             }
@@ -563,7 +563,7 @@ impl Mirror {
         }
     }
 
-    /// True if a member lacks data in this extent.
+    /// True if a member or a joining replica lacks data in this extent.
     fn is_diverged(&self, extent: u32) -> bool {
         let range = ExtentSet::range_of(extent);
         let lacks = |peer: &MirrorPeer| !peer.missing.is_empty() && peer.missing.overlaps(&range);
@@ -691,6 +691,7 @@ impl Mirror {
 
         // Flush an idle volume and clear all its dirty marks, so that a crash leaves nothing to copy.
         let is_idle = self.now.saturating_sub(self.changed_at) >= IDLE_MS;
+        // The flush is skipped if one is running, began within `IDLE_MS`, or would clear nothing.
         if is_idle && self.hot_extents.len() > 0 && self.flush_may_settle(IDLE_MS, 0) {
             self.start_flush(0, fx);
         }

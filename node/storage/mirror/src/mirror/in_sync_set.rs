@@ -73,7 +73,7 @@ impl Mirror {
     pub(super) fn on_disconnect(&mut self, replica: ReplicaId, reason: &str, fx: &mut Vec<MirrorEffect>) {
         let failure = ReplicaOpError::Io(reason.to_string());
         self.fail_replica(replica, &failure, fx);
-        // Also for the last one, which stays in the set.
+        // `fail_replica` spares the last member with all data, but its open requests will not be answered either.
         self.abort_ops(replica, &failure, fx);
     }
 
@@ -102,8 +102,8 @@ impl Mirror {
         }
     }
 
-    /// Takes a replica out of service after a failure. A member of the in-sync set only becomes `Failing` here: it
-    /// counts as a member until the log has removed it (safety rule 12).
+    /// Takes a replica out of service, unless it is the last member with all data. A member of the in-sync set only
+    /// becomes `Failing` here: it counts as a member until the log has removed it (safety rule 12).
     pub(super) fn fail_replica(&mut self, replica: ReplicaId, failure: &ReplicaOpError, fx: &mut Vec<MirrorEffect>) {
         let survivors: Vec<ReplicaId> = self.healthy_replicas().into_iter().filter(|id| *id != replica).collect();
         let has_all_data = |id: &ReplicaId| self.peers.get(id).is_some_and(|peer| peer.missing.is_empty());
@@ -156,7 +156,7 @@ impl Mirror {
         let aborted: Vec<(ReplicaOpTag, ReplicaOpPurpose)> = ops.map(|(tag, op)| (*tag, op.purpose)).collect();
         for (tag, purpose) in aborted {
             self.pending_ops.remove(&tag);
-            // Stragglers are writes that the guest no longer waits for, but that still block copies to their range.
+            // If this was a write that the mirror had stopped waiting for, it no longer blocks copies to its range.
             self.abandoned_writes.remove(&tag);
             // No answer will be accepted any more, so each operation's cleanup runs here, as if it had failed.
             match purpose {
@@ -277,7 +277,7 @@ impl Mirror {
 
         // This mirror never evicts the last replica with all data, but another node cannot know which that is.
         if evicted_elsewhere {
-            self.check_data_loss(fx);
+            self.stop_if_data_lost(fx);
         }
     }
 
@@ -332,12 +332,12 @@ impl Mirror {
     /// settled there. If the connection breaks after that, the data is not copied again. To settle is to clear the
     /// replica's dirty marks; `on_resync_flush_done` does that after the flush.
     pub(super) fn flush_resyncing_replicas(&mut self, fx: &mut Vec<MirrorEffect>) {
-        let has_checkpoint = |id: ReplicaId| {
+        let is_flushing = |id: ReplicaId| {
             self.pending_ops.values().any(|op| op.replica == id && op.purpose == ReplicaOpPurpose::ResyncFlush)
         };
         let mut due = self.replicas_where(|peer| peer.state == Resyncing && !peer.copied.is_empty());
         // One flush at a time for each replica, since `unflushed` can only track the writes since one flush.
-        due.retain(|id| !has_checkpoint(*id));
+        due.retain(|id| !is_flushing(*id));
 
         for id in due {
             let Some(peer) = self.peers.get_mut(&id) else { continue };

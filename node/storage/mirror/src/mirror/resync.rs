@@ -44,7 +44,8 @@ impl ResyncCopy {
 }
 
 impl Mirror {
-    /// Begins to copy missing data to every replica that lacks some, as far as the rate and concurrency limits allow.
+    /// Begins to copy missing data to members and to replicas that are catching up, as far as the rate and concurrency
+    /// limits allow.
     pub(super) fn start_copies(&mut self, fx: &mut Vec<MirrorEffect>) {
         for to in self.replicas_where(|peer| peer.receives_writes() && !peer.missing.is_empty()) {
             let mut from = 0;
@@ -142,7 +143,7 @@ impl Mirror {
             ResyncCopyStep::Writing(written) if *written == tag && ok => {
                 ResyncCopyStep::Recording(self.record_copy(number, to, &range, fx))
             }
-            // A member that could not record it fails, and leaves the set.
+            // A failure does not matter here: a bitmap that still has the range only costs another copy.
             ResyncCopyStep::Recording(tags) => {
                 tags.remove(&tag);
                 ResyncCopyStep::Recording(core::mem::take(tags))
@@ -189,7 +190,8 @@ impl Mirror {
         tags
     }
 
-    /// The data has arrived, and the members have recorded that.
+    /// Ends a copy whose data has arrived and been recorded by the members, so that its target no longer lacks the
+    /// range.
     fn complete_copy(&mut self, number: u64, fx: &mut Vec<MirrorEffect>) {
         let Some(ResyncCopy { to, range, cancelled, .. }) = self.end_copy(number) else { return };
         // The target failed during the last step and may have lost the data, so the range stays missing.

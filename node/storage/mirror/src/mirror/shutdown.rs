@@ -92,8 +92,8 @@ impl Mirror {
         None
     }
 
-    /// Stops writes and resync to replicas outside the set. The next mirror learns what they lack from the members'
-    /// bitmaps.
+    /// Stops writes and resync to replicas outside the set, when the mirror is sealed, unsealed or finishing. A later
+    /// mirror learns what they lack from the members' bitmaps.
     fn drop_non_members(&mut self, fx: &mut Vec<MirrorEffect>) {
         // These states all precede the proposal to join. After it a replica may be a member, and only the log can
         // remove it.
@@ -109,7 +109,7 @@ impl Mirror {
         }
     }
 
-    /// All other requests to members count as failed. If the mirror is sealed, none of them changes data.
+    /// Counts every open request to any replica as failed. When the mirror is being sealed, none of them changes data.
     fn abort_all_ops(&mut self, fx: &mut Vec<MirrorEffect>) {
         let ended = ReplicaOpError::Io("the guest was about to resume on another node".to_string());
         for replica in self.replicas_where(|_| true) {
