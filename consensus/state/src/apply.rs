@@ -499,8 +499,8 @@ impl LogEntryApplier<'_> {
             Command::CreateVm { spec, home, desired } => self.create_vm(spec, *home, *desired),
             Command::Cancel { op } => self.cancel(*op),
             Command::RecordDowntime { op, network_downtime_ms } => self.record_downtime(*op, *network_downtime_ms),
-            Command::RemoveNode { node, expected_incarnation: previous_incarnation, new_home, lost } => {
-                self.remove_node(*node, *previous_incarnation, *new_home, *lost)
+            Command::RemoveNode { node, expected_incarnation, new_home, lost } => {
+                self.remove_node(*node, *expected_incarnation, *new_home, *lost)
             }
             Command::AddPool { name, path } => self.add_pool(name, path),
             Command::AdoptPool { pool, path } => self.adopt_pool(*pool, path),
@@ -520,9 +520,7 @@ impl LogEntryApplier<'_> {
             Command::AnnounceExit { incarnation } => self.announce_exit(*incarnation),
             Command::AnnounceQuorumEnd { incarnation } => self.announce_quorum_end(*incarnation),
             Command::ShutDownCluster {} => self.shut_down_cluster(),
-            Command::ResumeVms { expected_phase_id: previous_incarnation, priority } => {
-                self.resume_vms(*previous_incarnation, *priority)
-            }
+            Command::ResumeVms { expected_phase_id, priority } => self.resume_vms(*expected_phase_id, *priority),
             Command::StartJob { job, incarnation, title, request } => {
                 self.start_job(*job, *incarnation, title, request)
             }

@@ -69,7 +69,7 @@ impl LogEntryApplier<'_> {
         Ok(())
     }
 
-    /// Returns the text of the event, like the other changes to users.
+    /// Adds a user who signs in with a key. Returns the text of the event, like the other changes to users.
     fn add_user(
         &mut self,
         name: &str,
@@ -102,7 +102,7 @@ impl LogEntryApplier<'_> {
         Ok(text)
     }
 
-    /// Without `scope`, the user keeps the current one.
+    /// Changes the role of a user with a key. Without `scope`, the user keeps the current one.
     fn set_role(&mut self, name: &str, role: AccessRole, scope: Option<&AccessScope>) -> Result<String, Refusal> {
         if let Some(scope) = scope {
             scope.validate()?;

@@ -23,6 +23,7 @@ impl LogEntryApplier<'_> {
         let name = self.vm(id)?.spec.name.clone();
         placement.check()?;
         let AffinityRules { nodes, apart_from, together_with, .. } = placement;
+        // A VM can be tied only to members that run VMs, so not to a witness.
         for node in nodes {
             self.host(*node)?;
         }

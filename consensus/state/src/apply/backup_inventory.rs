@@ -15,6 +15,7 @@ impl LogEntryApplier<'_> {
     /// Records the backup that a task has made, if any. The inventory lists the backups that a repository must have, so
     /// that the cluster notices one that vanishes.
     pub(super) fn record_backup(&mut self, task: &BackupTask) -> Result<(), Refusal> {
+        // Only a successful backup has both a VM and a report.
         let Some(vm) = task.vm.and_then(|vm| self.state.vms.get(&vm)) else { return Ok(()) };
         let Some(report) = task.report() else { return Ok(()) };
         // Older daemons keep no inventory, and every node must compute the same state.
@@ -26,6 +27,7 @@ impl LogEntryApplier<'_> {
         let is_full = self.state.backups.recorded_backups() >= INVENTORY_BACKUPS_MAX;
         let backups = &mut self.inventory_mut(task.repository)?.backups;
         backups.insert(report.backup, recorded);
+        // The limit covers all repositories, but the new backup displaces the oldest of its own.
         if is_full && let Some((&oldest, _)) = backups.iter().min_by_key(|(_, backup)| backup.time) {
             backups.remove(&oldest);
         }
@@ -56,6 +58,7 @@ impl LogEntryApplier<'_> {
         Ok(ApplyOutcome::Done)
     }
 
+    /// Takes backups off the inventory, so that their absence does not count as damage.
     pub(super) fn forget_backups(&mut self, id: RepositoryId, backups: &[u64]) -> ApplyResult {
         let inventory = self.inventory_mut(id)?;
         for backup in backups {
@@ -66,6 +69,7 @@ impl LogEntryApplier<'_> {
         Ok(ApplyOutcome::Done)
     }
 
+    /// Records the damage that a node has found in a repository. `None` clears it, without an event.
     pub(super) fn record_repository_damage(
         &mut self,
         id: RepositoryId,

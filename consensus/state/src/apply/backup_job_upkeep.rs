@@ -44,8 +44,10 @@ impl ClusterState {
 }
 
 impl LogEntryApplier<'_> {
-    /// Tells the jobs that name a VM of its deletion.
+    /// Lets the jobs that name a deleted VM remember its name, where they have room. A VM that takes the name joins
+    /// them.
     pub(super) fn note_deleted_vm_in_jobs(&mut self, vm: VmId, name: &str) {
+        // Older daemons remember no names, and every node must compute the same state.
         if self.state.level < BACKUP_INVENTORY_SINCE {
             return;
         }
@@ -81,6 +83,7 @@ impl LogEntryApplier<'_> {
     pub(super) fn rewind_backup_job(&mut self, id: BackupJobId, expect: UnixMs) -> ApplyResult {
         let now = self.proposal.at;
         let mut job = self.backup_job(id)?.clone();
+        // `expect` is the due time that the proposer saw. `is_ahead_of` tolerates ordinary clock skew.
         if job.last_due_at != expect || !job.is_ahead_of(now) {
             return Err(Refusal::wrong_backup_state(format!(
                 "the last run of backup job {} is not in the future",

@@ -47,16 +47,14 @@ impl LogEntryApplier<'_> {
             BackupCommand::RestoreVm { spec, home, desired, original } => {
                 self.restore_vm(spec, *home, *desired, *original)
             }
-            BackupCommand::AdoptBackups { repository, expected_version: expected_settings, backups } => {
-                self.adopt_backups(*repository, *expected_settings, backups)
+            BackupCommand::AdoptBackups { repository, expected_version, backups } => {
+                self.adopt_backups(*repository, *expected_version, backups)
             }
             BackupCommand::ForgetBackups { repository, backups } => self.forget_backups(*repository, backups),
             BackupCommand::RecordRepositoryDamage { repository, damage } => {
                 self.record_repository_damage(*repository, damage.as_ref())
             }
-            BackupCommand::RewindBackupJob { job, expected_due_at: expected_settings } => {
-                self.rewind_backup_job(*job, *expected_settings)
-            }
+            BackupCommand::RewindBackupJob { job, expected_due_at } => self.rewind_backup_job(*job, *expected_due_at),
         }
     }
 
@@ -132,6 +130,7 @@ impl LogEntryApplier<'_> {
         // Objects that were written under another period, or by another cluster, may have shorter locks.
         let may_have_shorter_locks = self.state.level >= BACKUP_INVENTORY_SINCE
             && (old.settings.object_lock_ms != settings.object_lock_ms || old.settings.read_only != settings.read_only);
+        // The cluster then no longer knows until when the objects are locked.
         if may_have_shorter_locks || old.settings.location != settings.location {
             new.locked_until = None;
         }
@@ -141,6 +140,7 @@ impl LogEntryApplier<'_> {
         self.done_with_event(text)
     }
 
+    /// Checks the settings of the repository `id`, or of a new one if that is `None`.
     fn check_repository(&self, id: Option<RepositoryId>, settings: &RepositorySettings) -> Result<(), Refusal> {
         check_text("location", &settings.location, POOL_PATH_MAX)?;
         check_duration("timeout", settings.timeout_ms, &REPOSITORY_TIMEOUT_MS)?;
@@ -151,7 +151,8 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::invalid("as-of", "a view of an earlier time is always read-only"));
         }
 
-        // Each name would be pruned without regard to the other's backups.
+        // Two writable repositories must not share a location: each would be pruned without regard to the other's
+        // backups.
         let is_twin = |other: &&BackupRepository| {
             let both_write = !settings.read_only && !other.settings.read_only;
             Some(other.id) != id && other.settings.location == settings.location && both_write
@@ -225,6 +226,7 @@ impl LogEntryApplier<'_> {
             new.last_due_at = self.proposal.at;
             new.earlier_due_times.clear();
         }
+        // The job stops waiting for replacements of deleted VMs that it no longer names.
         new.deleted_vms.retain(|vm, _| matches!(&settings.vms, VmSelection::Only(vms) if vms.contains(vm)));
 
         let text = format!("backup job {} was changed", new.name);
@@ -242,6 +244,7 @@ impl LogEntryApplier<'_> {
 
     fn check_backup_job(&self, settings: &BackupJobSettings) -> Result<(), Refusal> {
         self.writable_repository(settings.repository)?;
+        // `managed_by` follows the same rules as that of a VM.
         Annotations { managed_by: settings.managed_by.clone(), ..Annotations::default() }.validate()?;
         let (VmSelection::AllExcept(vms) | VmSelection::Only(vms)) = &settings.vms;
         if vms.len() > BACKUP_JOB_VMS_MAX {

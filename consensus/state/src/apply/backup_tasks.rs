@@ -16,7 +16,8 @@ use crate::{
 };
 
 impl ClusterState {
-    /// The host that is to run a task: the VM's for a backup, otherwise any that is up.
+    /// The host that is to run a task: the VM's for a backup. Other work stays on `task.node`, which queued or last
+    /// claimed it, if that is a host that is up; otherwise any such host takes it.
     #[must_use]
     pub fn backup_task_host(&self, task: &BackupTask) -> Option<NodeId> {
         if task.is_backup() {
@@ -140,7 +141,7 @@ impl LogEntryApplier<'_> {
         Ok(ApplyOutcome::Done)
     }
 
-    /// A request for work that is queued already gets that task.
+    /// Queues a task outside any job. A request for the same work as a task that has not begun gets that task.
     pub(super) fn queue_backup_task(
         &mut self,
         repository: RepositoryId,
@@ -164,6 +165,7 @@ impl LogEntryApplier<'_> {
 
         let only_reads = match work {
             BackupWork::RestoreTest { .. } => true,
+            // Older daemons refuse to verify a read-only repository, and every node must reach the same outcome.
             BackupWork::Verify { .. } => self.state.level >= BACKUP_INVENTORY_SINCE,
             BackupWork::Backup { .. } | BackupWork::Prune | BackupWork::PruneNow => false,
         };
@@ -288,6 +290,7 @@ impl LogEntryApplier<'_> {
     fn queue_restore_test(&mut self, task: &BackupTask, backup: u64) {
         let BackupWork::Backup { restore_test: Some(proof), .. } = &task.work else { return };
         let has_disks = task.vm.and_then(|vm| self.state.vms.get(&vm)).is_some_and(|vm| !vm.spec.disks.is_empty());
+        // The test of a backup without disks fails. A job skips it; a user who asked for it gets that failure.
         if !has_disks && task.job.is_some() {
             return;
         }
@@ -301,6 +304,7 @@ impl LogEntryApplier<'_> {
             self.state.backups.tasks.remove(&waiting);
         }
 
+        // Without room the test is left out, since the result of the backup must still be recorded.
         if self.reserve_backup_tasks(1).is_ok() {
             let work = BackupWork::RestoreTest { backup, settings: proof.clone() };
             self.insert_backup_task(task.repository, task.vm, task.job, work);

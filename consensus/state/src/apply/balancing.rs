@@ -19,7 +19,7 @@ impl ClusterState {
 }
 
 impl LogEntryApplier<'_> {
-    /// Asking again while one is in progress returns that one.
+    /// Starts the balancing operation. Asking again while one is in progress returns that one.
     pub(super) fn begin_balance(&mut self) -> ApplyResult {
         let op = self.state.active_balancing().map_or(self.proposal.id, |running| running.id);
         if !self.state.operations.contains_key(&op) {
@@ -30,7 +30,7 @@ impl LogEntryApplier<'_> {
         Ok(ApplyOutcome::OperationAccepted(op))
     }
 
-    /// Migrations that it has started continue.
+    /// Ends the balancing operation as finished or cancelled. Migrations that it has started continue.
     pub(super) fn end_balance(&mut self, op: OpId, result: OperationResult) -> ApplyResult {
         if self.state.active_balancing().is_none_or(|running| running.id != op) {
             return Err(Refusal::OperationEnded(op));

@@ -93,6 +93,7 @@ impl LogEntryApplier<'_> {
         let until = since.saturating_add(ms);
         // The operator is the one who gave the permission.
         let fault = InjectedFault { id, node, kind, vm, since, until, operator: String::new(), aborted: false };
+        // This refuses a fault that the permission does not cover, or one while another is active.
         let begun = self.state.chaos.begin(permission, self.safety_checks.one_fault_at_a_time, fault)?;
 
         let description = begun.describe();
@@ -106,7 +107,7 @@ impl LogEntryApplier<'_> {
         Ok(ApplyOutcome::Done)
     }
 
-    /// An empty `failure` means that the fault was injected as planned.
+    /// Records the end of the proposer's fault. An empty `failure` means that it was injected as planned.
     fn end_fault(&mut self, id: OpId, failure: &str) -> ApplyResult {
         let node = self.proposal.proposer;
         let fault = self.state.chaos.end(id, node)?;

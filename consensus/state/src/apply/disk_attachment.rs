@@ -5,9 +5,9 @@ use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 
 use super::{
     ApplyResult, EventSubject, LogEntryApplier,
-    restores::{check_not_in_test, check_restored},
+    restores::{check_not_in_restore_test, check_restored},
     scope_enforcement::granting_tags,
-    volume_holds::check_complete,
+    volume_holds::check_import_finished,
     volume_snapshots::check_writable,
 };
 use crate::{
@@ -41,7 +41,9 @@ impl LogEntryApplier<'_> {
         } else {
             spec.disks.push(AttachedDisk::data(id));
         }
-        if let Err(too_many) = self.check_volume_count(&spec).and_then(|()| spec.check_data_disk_count()) {
+        if let Err(too_many) =
+            self.check_old_daemons_accept_disk_count(&spec).and_then(|()| spec.check_data_disk_count())
+        {
             return Err(Refusal::wrong_phase(vm, format!("it has no room for another volume ({too_many})")));
         }
         let text = format!("VM {} now has volume {}", vm.spec.name, volume.name);
@@ -52,8 +54,8 @@ impl LogEntryApplier<'_> {
         Ok(ApplyOutcome::NewGeneration(generation))
     }
 
-    /// Nodes of an older version would refuse more volumes than they know.
-    pub(super) fn check_volume_count(&self, spec: &VmSpec) -> Result<(), Refusal> {
+    /// Refuses more volumes than older daemons accept, until all nodes are upgraded.
+    pub(super) fn check_old_daemons_accept_disk_count(&self, spec: &VmSpec) -> Result<(), Refusal> {
         let count = spec.disks.len();
         if count > DISKS_MAX_LEVEL_6 && self.state.level < LARGE_GUESTS_SINCE {
             let why =
@@ -93,7 +95,7 @@ impl LogEntryApplier<'_> {
         }
         self.check_not_migrating_with(vm.id, volume.id)?;
         // The volume of a restore test is deleted together with its VM.
-        check_not_in_test(volume)?;
+        check_not_in_restore_test(volume)?;
         if vm.spec.firmware() == Some(volume.id) {
             let reason =
                 format!("it stores the firmware variables of VM {name}; it is released when {name} is deleted");
@@ -133,8 +135,8 @@ impl LogEntryApplier<'_> {
         Ok(vm)
     }
 
-    /// Checks that `vm` can use the volume, including on the target of a queued migration. That includes only the
-    /// volumes attached when it was accepted.
+    /// Checks that `vm` can use the volume, including on the target of a queued migration, which takes along only
+    /// volumes that were attached when it was accepted.
     pub(super) fn check_attachable_to(&self, vm: VmId, volume: &Volume) -> Result<(), Refusal> {
         self.check_attachable(volume)?;
         if self.vm(vm)?.pair.is_some() {
@@ -169,13 +171,13 @@ impl LogEntryApplier<'_> {
     /// not read-only, and no import into it was left unfinished.
     pub(super) fn check_attachable(&self, volume: &Volume) -> Result<(), Refusal> {
         self.check_unattached(volume)?;
-        self.check_not_held(volume)?;
+        self.check_no_blocking_hold(volume)?;
         // The volume of a restore test may go only to the test's own VM, which `RestoreVm` creates.
         if !matches!(self.proposal.command, Command::Backup(BackupCommand::RestoreVm { .. })) {
-            check_not_in_test(volume)?;
+            check_not_in_restore_test(volume)?;
         }
         check_writable(volume)?;
-        check_complete(volume)
+        check_import_finished(volume)
     }
 
     /// Sets the user of all volumes in the specification of `vm`: the new VM, or nobody.
@@ -204,13 +206,16 @@ impl LogEntryApplier<'_> {
     /// The tags of the teams with which the VM's team shares a volume. The volume keeps them for when it is detached.
     /// Only an admin without limits can hand it over to another team altogether.
     fn other_teams_tags(&self, volume: &Volume, vm: VmId) -> BTreeSet<String> {
+        // Older daemons keep no tags on an attached volume, and every node must compute the same state.
         if self.state.level < EXACT_SCOPES_SINCE {
             return BTreeSet::new();
         }
         let Some(vm) = self.state.vms.get(&vm) else { return BTreeSet::new() };
 
+        // A team is a tag to which some role is limited, or that has a quota.
         let teams = granting_tags(self.state).filter(|tag| volume.annotations().tags.contains(*tag)).cloned();
         let (common, others): (BTreeSet<_>, _) = teams.partition(|tag| vm.spec.annotations().tags.contains(tag));
+        // No scope is enforced for a cluster admin, or for a proposal without a user.
         let is_handed_over = common.is_empty() && self.scope_to_enforce().is_none();
         if is_handed_over { BTreeSet::new() } else { others }
     }

@@ -101,6 +101,8 @@ impl LogEntryApplier<'_> {
             Some(NodeDrain { op, since, .. }) if self.is_operation_active(op) => (op, since),
             Some(_) | None => (self.begin_drain(id, &name)?, self.proposal.at),
         };
+        // This cancels queued migrations to the node, and asks for the end of pairs that cannot replace a secondary
+        // there.
         self.cordon(id);
         if let Some(node) = self.state.nodes.get_mut(&id) {
             node.drain = Some(NodeDrain { op, since, spec: request });
@@ -120,7 +122,8 @@ impl LogEntryApplier<'_> {
         Ok(self.proposal.id)
     }
 
-    /// Cancels queued migrations to the node, and marks its secondaries for replacement elsewhere.
+    /// Cancels queued migrations to the node. Pairs whose secondary is there are marked to end, unless it can get a
+    /// successor.
     fn cordon(&mut self, node: NodeId) {
         let targets_node = |operation: &&Operation| operation.kind.vm_migration().is_some_and(|(_, to)| to == node);
         let inbound: Vec<OpId> =
@@ -147,7 +150,7 @@ impl LogEntryApplier<'_> {
         }
     }
 
-    /// VMs may use the node again. Migrations in progress continue.
+    /// Lets VMs use the node again, and cancels its drain `op` if that has not ended. Migrations in progress continue.
     pub(super) fn undrain(&mut self, node: NodeId, op: OpId) {
         if let Some(operation) = self.state.operations.get_mut(&op).filter(|operation| operation.ended.is_none()) {
             operation.cancel_requested = true;
@@ -160,7 +163,8 @@ impl LogEntryApplier<'_> {
         self.record_event(EventSubject { node: Some(node), op: Some(op), ..EventSubject::default() }, text);
     }
 
-    /// The deadline has passed. Meanwhile a user may have ended the drain, or started another.
+    /// Fails the drain `op`, whose deadline has passed; the node stays closed to VMs. Refused if the drain has ended
+    /// meanwhile, or a user has started another.
     fn time_out_drain(&mut self, node: NodeId, op: OpId) -> ApplyResult {
         let is_current_drain = self.node(node)?.drain.as_ref().is_some_and(|drain| drain.op == op);
         if !is_current_drain || !self.is_operation_active(op) {
@@ -184,7 +188,7 @@ impl LogEntryApplier<'_> {
     }
 
     /// Ends the drains of nodes that have only VMs left that may stay.
-    pub(super) fn end_drains(&mut self) {
+    pub(super) fn end_finished_drains(&mut self) {
         let mut drains = Vec::new();
         for operation in self.state.active_operations() {
             if let OperationKind::Drain { node, .. } = operation.kind {

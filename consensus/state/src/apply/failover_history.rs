@@ -103,6 +103,7 @@ impl LogEntryApplier<'_> {
     /// Updates the time that these VMs have spent unprotected.
     pub(super) fn update_unprotected_time(&mut self, vms: &BTreeSet<VmId>) {
         let state = &mut *self.state;
+        // Older daemons do not track this time, and every node must compute the same state.
         if state.level < UNPROTECTED_TIME_SINCE {
             return;
         }

@@ -41,7 +41,7 @@ impl LogEntryApplier<'_> {
         self.end_pairs_without_disks(&self.state.vms_changed_since(&last));
         self.end_impossible_successions();
         self.end_obsolete_rebuilds();
-        self.end_drains();
+        self.end_finished_drains();
         // Any entry may have freed a slot, or made a queued migration obsolete.
         self.advance_migration_queue();
 
@@ -51,6 +51,7 @@ impl LogEntryApplier<'_> {
         self.update_unprotected_time(&changed);
         self.limit_recycle_bin();
 
+        // A table indexes its last changed row late. Catching up only makes queries faster.
         self.state.backups.tasks.update_index();
         self.state.recycle_bin.volumes.update_index();
         self.state.vms.update_index();

@@ -197,7 +197,7 @@ impl LogEntryApplier<'_> {
                 volume.change_in_sync_set(|set| set.retain(|replica| !gone.contains(replica)));
             }
             for replica in gone {
-                self.record_left_set(id, replica);
+                self.restart_degraded_since(id, replica);
             }
         }
     }

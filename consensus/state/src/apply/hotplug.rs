@@ -30,7 +30,7 @@ impl LogEntryApplier<'_> {
         let spec = with_device(&vm.spec, device);
         spec.validate()?;
         self.check_test_vm_isolated(vm, &spec)?;
-        self.check_volume_count(&spec)?;
+        self.check_old_daemons_accept_disk_count(&spec)?;
         check_free_disk_port(vm, &spec)?;
         self.check_secondary_has_volumes(vm, &spec)?;
         // The VM must still qualify for its protection: a new volume needs replicas on two nodes, too.
@@ -42,10 +42,11 @@ impl LogEntryApplier<'_> {
             next.validate()?;
         }
         // A new NIC must not have another VM's MAC address, nor a new disk the serial number of another disk.
-        self.check_unique(&spec, Some(id))?;
+        self.check_name_and_macs_unique(&spec, Some(id))?;
         self.check_serials_unique(&spec)?;
 
         let text = format!("VM {} now has {}", vm.spec.name, self.describe_device(device));
+        // This also attaches a new volume, and makes an unfinished lockstep copy start over.
         self.commit_devices(id, device, spec, next, text)
     }
 
@@ -139,10 +140,11 @@ impl LogEntryApplier<'_> {
         without.validate()?;
         let next = vm.next_spec.as_deref().map(|next| next.without_device(device));
         let text = format!("VM {} no longer has {}", vm.spec.name, self.describe_device(device));
+        // This also detaches a removed volume, and makes an unfinished lockstep copy start over.
         self.commit_devices(id, device, without, next, text)
     }
 
-    /// The VM, if it is stopped, or if the proposer runs it and hotplug is possible.
+    /// The VM, if it is stopped and not about to start, or if the proposer runs it and hotplug is possible.
     fn hotpluggable_vm(
         &self,
         id: VmId,
@@ -290,7 +292,7 @@ fn check_growth(vm: &Vm, from: VmSize, to: VmSize) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// A pending change of the vCPUs or the memory stays as it is.
+/// Changes the vCPUs and the memory from `from` to `to`. One that has another value is a pending change, and stays.
 fn resize(spec: &mut VmSpec, from: VmSize, to: VmSize) {
     if spec.vcpus == from.vcpus {
         spec.vcpus = to.vcpus;

@@ -4,7 +4,7 @@ use alloc::{boxed::Box, collections::BTreeSet, format, vec::Vec};
 
 use super::{
     ApplyResult, EventSubject, LogEntryApplier, lookup::VolumeTerm, restores::check_restored,
-    volume_holds::check_complete, volume_snapshots::check_writable,
+    volume_holds::check_import_finished, volume_snapshots::check_writable,
 };
 use crate::{
     annotations::Annotations,
@@ -112,6 +112,7 @@ impl LogEntryApplier<'_> {
         }
 
         let mut settings = spec.clone();
+        // The layout names disks by position, so it has to be adjusted for each one that is left out.
         if spec.disk_layout.is_some() {
             for left_out in spec.disks.iter().filter(|disk| !volumes.contains(disk)) {
                 settings.remove_volume(left_out.volume);
@@ -126,9 +127,10 @@ impl LogEntryApplier<'_> {
     /// Checks that a volume has all of its data, and that nothing will change it.
     fn check_can_become_image(&self, volume: &Volume) -> Result<(), Refusal> {
         check_writable(volume)?;
-        check_complete(volume)?;
+        check_import_finished(volume)?;
         check_restored(volume)?;
-        self.check_idle(volume)?;
+        self.check_no_migration_or_blocking_hold(volume)?;
+        // A rewound replica has undone writes after a takeover that the other replicas still have.
         let reason = if self.state.snapshots_of(volume.id).next().is_some() {
             "it has snapshots; delete them first, or use a clone"
         } else if volume.rewound_replica().is_some() || volume.has_mismatch() {
@@ -160,7 +162,7 @@ impl LogEntryApplier<'_> {
         }
         for id in &volumes {
             let volume = self.volume(*id)?;
-            self.check_idle(volume)?;
+            self.check_no_migration_or_blocking_hold(volume)?;
             self.check_no_pending_copies(volume)?;
         }
 

@@ -39,6 +39,7 @@ impl LogEntryApplier<'_> {
         Ok(ApplyOutcome::Done)
     }
 
+    /// Forgets an import or export of the proposer, and records its failure, if any. An unknown job is no error.
     pub(super) fn end_job(&mut self, id: OpId, failure: Option<&str>) -> ApplyResult {
         if self.state.jobs.get(&id).is_some_and(|job| job.owner.node != self.proposal.proposer) {
             return Err(Refusal::invalid("job", "it belongs to another node"));

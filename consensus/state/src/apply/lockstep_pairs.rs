@@ -179,7 +179,8 @@ impl LogEntryApplier<'_> {
         Ok(ApplyOutcome::Done)
     }
 
-    /// `to` begins to copy the VM. The owner still has the right to run it alone.
+    /// `to` begins to copy the VM, as its first secondary or as the successor of the current one. It cannot take over
+    /// yet.
     pub(super) fn begin_pair(&mut self, id: VmId, expect: Generation, to: NodeId) -> ApplyResult {
         let op = self.proposal.id;
         let at = self.proposal.at;
@@ -380,6 +381,7 @@ impl LogEntryApplier<'_> {
         let aborts_copy = by_secondary && !pair.is_protecting;
         // Even if the owner's daemon was restarted: it may have died again before reporting the guest's state.
         let resigns = by_secondary && pair.is_protecting && self.state.level >= FAILED_TAKEOVERS_SINCE;
+        // In every other case only the current owner may end the pair.
         if !resigns && !aborts_copy {
             self.check_owner(vm, by)?;
         }

@@ -70,6 +70,7 @@ impl LogEntryApplier<'_> {
 
     /// Rolls back the storage migrations of `op`, whose VM did not arrive.
     pub(super) fn revert_migration_volumes(&mut self, op: OpId) {
+        // This is called for every unsuccessful operation, but the other kinds clean up after themselves.
         if !self.is_vm_migration(op) {
             return;
         }
@@ -107,7 +108,8 @@ impl LogEntryApplier<'_> {
         self.record_event(EventSubject { op: Some(op), volume: Some(id), ..EventSubject::default() }, text);
     }
 
-    /// Keeps all replicas of the volumes that migrate with this VM, because a host may be permanently lost.
+    /// Ends the storage migrations that accompany this VM's migration, and keeps both replicas of each, because a host
+    /// may be permanently lost.
     pub(super) fn keep_vm_replicas(&mut self, vm: VmId) {
         let of_vm = self.state.volumes.find(VolumeTerm::Migrating).filter(|volume| volume.attached_vm == Some(vm));
         for (id, moving) in migrations_of(of_vm) {

@@ -130,9 +130,9 @@ impl LogEntryApplier<'_> {
         Ok(ApplyOutcome::Done)
     }
 
-    /// The target has every byte. A cancelled operation does not prevent this; the source's abort does, if it is
-    /// committed first. The target proposes it, and becomes the owner. The source keeps its paused guest until the
-    /// target reports that the guest runs.
+    /// Makes the target the owner. It proposes this once it has every byte. A cancelled operation does not prevent
+    /// this; an abort does, if it is committed first. The source keeps its paused guest until the target reports that
+    /// the guest runs.
     pub(super) fn switchover(
         &mut self,
         id: VmId,

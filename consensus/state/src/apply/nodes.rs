@@ -138,6 +138,7 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::IncarnationChanged { node: node.name.clone(), after, current: node.incarnation });
         }
         let name = node.name.clone();
+        // A daemon that is older than the level could not apply the entries that are in use.
         self.check_daemon_level(&name, facts.level())?;
 
         let node = self.state.nodes.get_mut(&id).ok_or_else(|| Refusal::NoSuchNode(id.to_string()))?;

@@ -25,7 +25,8 @@ impl LogEntryApplier<'_> {
             NotifyCommand::MoveSecret { name, target, secret } => {
                 check_target(target)?;
                 let channel = self.state.notifications.channels.get_mut(name).ok_or_else(|| no_such_channel(name))?;
-                // Otherwise another host was faster, or the channel was replaced.
+                // This replaces a secret that an earlier version put into the state by the ID of its file on the hosts.
+                // If there is none left, another host was faster, or the channel was replaced.
                 if channel.secret.is_none() && channel.target.secret_mut().is_some() {
                     channel.target = target.clone();
                     channel.secret = Some(*secret);
@@ -33,6 +34,7 @@ impl LogEntryApplier<'_> {
             }
             NotifyCommand::RemoveChannel { name } => {
                 self.state.notifications.channels.remove(name).ok_or_else(|| no_such_channel(name))?;
+                // The open problems go with the last channel.
                 if self.state.notifications.is_unused() {
                     self.state.notifications = Notifications::default();
                 }
@@ -73,7 +75,8 @@ impl LogEntryApplier<'_> {
         Ok(())
     }
 
-    /// Two leaders may report the same change; only the first report makes an event.
+    /// Makes an event of each problem that has begun or ended. Two leaders may report the same change; only the first
+    /// report counts.
     fn record_problems(
         &mut self,
         raised: &BTreeMap<String, String>,
@@ -97,6 +100,7 @@ impl LogEntryApplier<'_> {
         for (key, text) in raised {
             let key = clip(key, FAILURE_REASON_MAX);
             let open = &mut self.state.notifications.open_problems;
+            // A problem for which there is no room is reported again later.
             if open.len() < OPEN_PROBLEMS_MAX && !open.contains_key(&key) {
                 open.insert(key.clone(), sanitize(text));
                 self.append_event(

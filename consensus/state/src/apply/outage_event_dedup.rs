@@ -17,6 +17,7 @@ impl LogEntryApplier<'_> {
 
         let known = &mut self.state.recorded_availability;
         let members = &self.state.nodes;
+        // Nodes that were removed since the last report are forgotten.
         known.down.retain(|node| members.contains_key(node));
         known.down_at_index.retain(|node, _| members.contains_key(node));
 

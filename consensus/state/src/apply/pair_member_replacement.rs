@@ -168,6 +168,7 @@ impl ClusterState {
         }
 
         let is_drained = self.nodes.get(&successor.to.node).is_some_and(|node| node.drain.is_some());
+        // A drain cancels only queued migrations to its node, so a successor of the owner continues.
         if is_drained && successor.role == PairRole::Secondary {
             return Some(format!("{} is being drained", self.node_name(successor.to.node)));
         }
@@ -285,9 +286,9 @@ impl LogEntryApplier<'_> {
         Ok(ApplyOutcome::NewGeneration(generation))
     }
 
-    /// An initial copy ends immediately. Only the owner can end an established pair: if it is dead, the secondary has
-    /// the only copy of the guest. The leader proposes this if the secondary has to leave and no node can succeed it,
-    /// or if another node would finish the initial copy sooner.
+    /// Drops a secondary that is still making its initial copy, or asks the owner to end an established pair: if the
+    /// owner is dead, the secondary has the only copy of the guest. The leader proposes this if another node would
+    /// finish the initial copy sooner, or if the secondary has to leave and no node can succeed it.
     pub(super) fn dismiss_secondary(&mut self, id: VmId, expect: Generation) -> ApplyResult {
         let vm = self.vm_at_generation(id, expect)?;
         if let Some(pair) = vm.pair.clone().filter(|pair| !pair.is_protecting) {

@@ -14,7 +14,7 @@ use crate::{
 };
 
 impl LogEntryApplier<'_> {
-    /// Proposed by the node itself, which has checked and claimed the directory.
+    /// Adds a pool to the proposer, which has checked and claimed the directory.
     pub(super) fn add_pool(&mut self, name: &str, path: &str) -> ApplyResult {
         let node = self.proposal.proposer;
         let since = self.proposal.at;
@@ -50,10 +50,12 @@ impl LogEntryApplier<'_> {
         let name = pool.name.clone();
         let was = self.state.pool_location(id);
         check_path("path", path, POOL_PATH_MAX)?;
+        // A witness stores no volumes.
         self.host(by)?;
         if pool.node == by {
             return Err(Refusal::invalid("pool", format!("{was} belongs to this node already")));
         }
+        // The pools of one node must differ in name and path.
         if let Some(same) = self.state.conflicting_pool(by, &name, path) {
             let why = format!("it conflicts with {}; remove that pool first", self.state.pool_location(same.id));
             return Err(Refusal::invalid("pool", why));

@@ -13,7 +13,7 @@ use crate::{
 };
 
 impl LogEntryApplier<'_> {
-    /// Returns the text of the event.
+    /// Sets the quota of a tag, or removes it with `None`. Returns the text of the event.
     pub(super) fn set_quota(&mut self, tag: &str, quota: Option<&Quota>) -> Result<String, Refusal> {
         quota.copied().unwrap_or_default().validate(tag)?;
         let quotas = &mut self.state.access.quotas;
@@ -96,7 +96,8 @@ fn copy_versions<'a, Id, Row: Clone + 'a>(
     changes.map(|(_, [old, new])| (old.cloned(), new.cloned())).unzip()
 }
 
-/// A tag that is over its quota may still get less, and more of something else.
+/// Refuses a total above the quota, but only for a resource of which the changed objects use more (`new`) than before
+/// (`old`). So a tag that is over its quota may still get less, and more of something else.
 fn check_totals(tag: &str, quota: &Quota, total: QuotaUsage, old: QuotaUsage, new: QuotaUsage) -> Result<(), Refusal> {
     let mib = |bytes: u64| bytes.div_ceil(1 << 20);
     // Storage is compared in bytes first, so that rounding to MiB refuses nothing that fits.
@@ -117,8 +118,9 @@ fn check_totals(tag: &str, quota: &Quota, total: QuotaUsage, old: QuotaUsage, ne
     Ok(())
 }
 
-/// Checks the settings that differ from `old`. One that is left at its default takes the cap. So do those of a new VM,
-/// since a clone or a restore cannot choose them.
+/// Applies the quota's caps to the limits and priority of a VM, where they differ from `old`. A value above its cap is
+/// refused, but one that is left at its default takes the cap. So do those of a new VM, since a clone or a restore
+/// cannot choose them.
 fn cap_vm(tag: &str, quota: &Quota, old: Option<&VmSpec>, spec: &mut VmSpec) -> Result<(), Refusal> {
     let exceeded =
         |what: String| Refusal::QuotaExceeded(format!("the quota of the tag {tag} allows a VM at most {what}"));

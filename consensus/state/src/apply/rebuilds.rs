@@ -185,7 +185,7 @@ impl LogEntryApplier<'_> {
         }
     }
 
-    /// Refuses to let a user migrate or remove a replica that a rebuild is filling.
+    /// Refuses a change if the volume has a rebuild and `is_used` says that it needs the replica concerned.
     pub(super) fn check_not_rebuilding(
         &self,
         volume: &Volume,

@@ -17,8 +17,8 @@ use crate::{
 };
 
 impl LogEntryApplier<'_> {
-    /// Takes effect immediately if the VM has no owner. Otherwise only its name, `autostart`, `priority`, `limits`
-    /// and `annotations` change now, and the rest at the next start.
+    /// Changes a VM's settings, immediately if it has no owner. Otherwise only its name, `autostart`, `priority`,
+    /// `limits` and `annotations` change now, and the rest at the next start.
     pub(super) fn reconfigure_vm(&mut self, id: VmId, change: &VmSpecChange) -> ApplyResult {
         let vm = self.vm(id)?;
         // Compare-and-set: the user may require that nobody has changed the settings since they read them.
@@ -76,7 +76,7 @@ impl LogEntryApplier<'_> {
     ) -> Result<(), Refusal> {
         next.validate()?;
         self.check_test_vm_isolated(vm, next)?;
-        self.check_volume_count(next)?;
+        self.check_old_daemons_accept_disk_count(next)?;
 
         let has_lockstep_and_tpm = vm.protection == Protection::Lockstep && next.tpm().is_some();
         if let Some(protection) = new_protection {
@@ -93,11 +93,12 @@ impl LogEntryApplier<'_> {
         if let Some(placement) = &change.placement {
             self.check_affinity_rules(vm.id, placement)?;
         }
-        self.check_unique(next, Some(vm.id))?;
+        self.check_name_and_macs_unique(next, Some(vm.id))?;
         self.check_serials_unique(next)?;
         if let Some(disks) = &change.disks
             && *disks != vm.spec.disks
         {
+            // Unlike other settings, volumes cannot wait for the next start: this requires a stopped VM.
             self.check_disk_change(vm.id, disks)?;
         }
         Ok(())
@@ -142,6 +143,7 @@ impl LogEntryApplier<'_> {
         }
         check_writable(self.volume(id)?)?;
 
+        // A volume that was created with its VM is recognized by its name, so that link is recorded first.
         self.record_named_after_vm(id);
         self.volume_mut(id)?.name = name.into();
         let mut renamed_snapshots = Vec::new();
@@ -161,6 +163,7 @@ impl LogEntryApplier<'_> {
     /// Records that a volume is named after its VM, before one of the two is renamed. Afterwards the names no longer
     /// show that the volume was created with the VM.
     fn record_named_after_vm(&mut self, id: VolumeId) {
+        // Older daemons do not record this, and every node must compute the same state.
         if self.state.level < OWN_VOLUMES_SINCE {
             return;
         }
@@ -175,7 +178,7 @@ impl LogEntryApplier<'_> {
     }
 
     /// Checks that no VM but `itself` has, or will have, the same name or MAC addresses.
-    pub(super) fn check_unique(&self, spec: &VmSpec, itself: Option<VmId>) -> Result<(), Refusal> {
+    pub(super) fn check_name_and_macs_unique(&self, spec: &VmSpec, itself: Option<VmId>) -> Result<(), Refusal> {
         let other_vm = |term| self.state.vms.find(term).find(|vm| Some(vm.id) != itself);
         if other_vm(VmTerm::Name(spec.name.clone())).is_some() {
             return Err(Refusal::NameTaken(spec.name.clone()));
@@ -190,14 +193,14 @@ impl LogEntryApplier<'_> {
         Ok(())
     }
 
-    /// Checks that a VM can have these volumes in place of its own.
+    /// Checks that the VM is stopped, and can have these volumes in place of its own.
     fn check_disk_change(&self, id: VmId, disks: &[AttachedDisk]) -> Result<(), Refusal> {
         let old = &self.stopped_vm(id)?.spec.disks;
         for disk in disks.iter().filter(|disk| !has_volume(old, disk.volume)) {
             self.check_attachable_to(id, self.volume(disk.volume)?)?;
         }
         for disk in old.iter().filter(|disk| !has_volume(disks, disk.volume)) {
-            super::restores::check_not_in_test(self.volume(disk.volume)?)?;
+            super::restores::check_not_in_restore_test(self.volume(disk.volume)?)?;
             self.check_not_migrating_with(id, disk.volume)?;
         }
         Ok(())

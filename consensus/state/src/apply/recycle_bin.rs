@@ -39,14 +39,14 @@ impl LogEntryApplier<'_> {
         Ok(())
     }
 
-    /// Snapshots, and volumes that lack some of their data, are deleted for good.
+    /// Moves a volume to the recycle bin. Snapshots, and volumes that lack some of their data, are deleted for good.
     fn recycle_volume(&mut self, id: VolumeId, expect: Generation) -> Result<(), Refusal> {
         let mut object = self.volume(id)?.clone();
         self.delete_volume(id, expect)?;
         let is_whole =
             !object.import_incomplete && object.restore.is_none() && object.pending_replicas().next().is_none();
         if is_whole && object.snapshot.is_none() {
-            // A node may still hold it for a resync.
+            // A node may still hold it for a resync. The new generation ends that hold.
             object.bump_generation();
             self.state.recycle_bin.volumes.insert(id, Deleted { at: self.proposal.at, object });
         } else {

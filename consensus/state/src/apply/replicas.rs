@@ -97,7 +97,8 @@ impl LogEntryApplier<'_> {
 
     /// Notes that a user has taken a replica out of its pool, so that self-healing does not put one back.
     pub(super) fn record_user_placement(&mut self, id: VolumeId) {
-        // A proposal with a trigger comes from the cluster itself, not from a user.
+        // Older daemons do not record this. A proposal with an automatic reason comes from the cluster, not from a
+        // user.
         if self.state.level < STABLE_REPLICAS_SINCE || self.proposal.automatic_reason.is_some() {
             return;
         }
@@ -120,9 +121,9 @@ impl LogEntryApplier<'_> {
         Err(Refusal::wrong_volume_state(volume, why))
     }
 
-    /// Promotes a stale replica. Nobody may be writing to it, or to the abandoned ones; the leader has checked the
-    /// latter. An operator does this when the whole in-sync set is lost. The writes that the replica has missed are
-    /// lost, too, so the log keeps the operator's name.
+    /// Makes a stale replica the volume's only one. An operator does this when the whole in-sync set is lost. The
+    /// writes that the replica has missed are lost, too, so the log keeps the operator's name. Nobody may be writing to
+    /// it, or to the abandoned ones; the leader has checked the latter.
     pub(super) fn force_stale_replica(
         &mut self,
         id: VolumeId,
@@ -207,7 +208,7 @@ impl LogEntryApplier<'_> {
             set.remove(&replica);
         });
         if is_member {
-            self.record_left_set(id, replica);
+            self.restart_degraded_since(id, replica);
             self.record_replica_event(id, replica, |location, volume| {
                 format!("the replica of volume {volume} in {location} {LEFT_SET}: {why}")
             });
@@ -323,7 +324,7 @@ impl LogEntryApplier<'_> {
         Ok(replica)
     }
 
-    /// The same, for a caller that raises the version.
+    /// Adds an empty replica outside the set. The caller raises the version.
     pub(super) fn insert_replica(&mut self, id: VolumeId, pool: PoolId) -> Result<ReplicaId, Refusal> {
         let replica = self.state.last_replica_id.next();
         self.volume_mut(id)?.replicas.insert(replica, Replica { is_filling: true, ..Replica::pending(pool) });
@@ -334,13 +335,14 @@ impl LogEntryApplier<'_> {
 
     /// Records when a replica left the set, also if it had failed earlier: it has every write until now, which ranks it
     /// among the stale copies.
-    pub(super) fn record_left_set(&mut self, id: VolumeId, replica: ReplicaId) {
+    pub(super) fn restart_degraded_since(&mut self, id: VolumeId, replica: ReplicaId) {
         if let Ok(record) = self.replica_mut(id, replica) {
             record.degraded_since = None;
         }
         self.update_degraded_since(id, replica);
     }
 
+    /// Keeps the time since which a replica has been unusable or outside the set, and clears it once it is neither.
     /// Call this after a replica was added, has failed, has recovered or has joined the set.
     pub(super) fn update_degraded_since(&mut self, id: VolumeId, replica: ReplicaId) {
         let now = (self.state.level >= HEALING_SINCE).then_some(self.proposal.at);
@@ -369,7 +371,8 @@ impl LogEntryApplier<'_> {
         volume.replicas.get_mut(&replica).ok_or(unknown)
     }
 
-    /// Call this before the replica is removed, while its location is still known.
+    /// Records an event about a replica; `text` gets its location and the volume's name. Call this before the replica
+    /// is removed, while its location is still known.
     pub(super) fn record_replica_event(
         &mut self,
         id: VolumeId,

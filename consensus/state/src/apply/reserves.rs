@@ -51,7 +51,7 @@ impl LogEntryApplier<'_> {
     /// Cluster admins may use one reserve, and the cluster's own operations both. Other users get none.
     fn operation_limit(&self) -> usize {
         let is_rebuild = matches!(self.proposal.command, Command::Volume(VolumeCommand::BeginRebuild { .. }));
-        // Every user but a cluster admin has a scope. A trigger marks a proposal that the cluster makes by itself.
+        // Every user but a cluster admin has a scope. Only the cluster's own proposals have an automatic reason.
         if self.state.level < RESERVES_SINCE || self.scope_to_enforce().is_some() {
             OPERATIONS_MAX
         } else if is_rebuild || self.proposal.automatic_reason.is_some() {
@@ -97,6 +97,7 @@ pub(super) fn check_reserves(before: &ClusterState, after: &ClusterState, scope:
         ("volumes that are being restored", RESTORES_MAX, |state| state.restoring_volumes().count()),
         ("backup tasks", BACKUP_TASKS_MAX, unfinished_backup_tasks),
     ];
+    // Older daemons keep no reserves, and every node must reach the same outcome.
     if scope.is_unlimited() || after.level < RESERVES_SINCE {
         return Ok(());
     }

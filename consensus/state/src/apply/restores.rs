@@ -48,7 +48,7 @@ pub(super) fn check_restored(volume: &Volume) -> Result<(), Refusal> {
 }
 
 /// Refuses a volume of a restore test. It stays with its VM, because both are deleted afterwards.
-pub(super) fn check_not_in_test(volume: &Volume) -> Result<(), Refusal> {
+pub(super) fn check_not_in_restore_test(volume: &Volume) -> Result<(), Refusal> {
     if volume.restore.as_ref().is_some_and(|restore| restore.restore_test.is_some()) {
         return Err(Refusal::wrong_volume_state(
             volume,
@@ -80,6 +80,7 @@ impl LogEntryApplier<'_> {
         self.repository(restore.repository)?;
         check_name("disk", &restore.disk)?;
         check_size(size)?;
+        // A restore that has not begun cannot have a failure either.
         if !restore.missing.is_valid_for_size(size) || restore.failure.is_some() {
             return Err(Refusal::invalid("restore", "its bitmap does not fit the volume"));
         }
@@ -91,7 +92,7 @@ impl LogEntryApplier<'_> {
         let id = self.state.last_volume_id;
         self.volume_mut(id)?.restore = Some(restore.clone().into());
         // The bitmap may be empty from the start.
-        self.finish_restore(id)?;
+        self.finish_restore_if_complete(id)?;
         Ok(created)
     }
 
@@ -111,11 +112,11 @@ impl LogEntryApplier<'_> {
             }
             restore.failure = failure.map(sanitize);
         }
-        self.finish_restore(id)
+        self.finish_restore_if_complete(id)
     }
 
     /// Ends the restore of a volume if nothing is missing. In a restore test it never ends: it marks the test's VM.
-    fn finish_restore(&mut self, id: VolumeId) -> ApplyResult {
+    fn finish_restore_if_complete(&mut self, id: VolumeId) -> ApplyResult {
         let volume = self.volume_mut(id)?;
         if let Some(restore) =
             volume.restore.take_if(|restore| restore.missing.bytes() == 0 && restore.restore_test.is_none())
@@ -143,13 +144,13 @@ impl LogEntryApplier<'_> {
         // `create_vm` drops the UUID, but a restored guest keeps the one that it had.
         self.vm_mut(id)?.spec.uuid = spec.uuid;
         if let Some(deleted) = deleted {
-            self.replace_vm_in_backup_jobs(deleted, id);
+            self.add_restored_vm_to_backup_jobs(deleted, id);
         }
         Ok(created)
     }
 
     /// Adds a restored VM to the jobs that name its deleted original, where they have room.
-    fn replace_vm_in_backup_jobs(&mut self, deleted: VmId, restored: VmId) {
+    fn add_restored_vm_to_backup_jobs(&mut self, deleted: VmId, restored: VmId) {
         let jobs: Vec<_> = self.state.backups.jobs.values().cloned().collect();
         for mut job in jobs {
             if let VmSelection::Only(vms) = &mut job.settings.vms

@@ -26,6 +26,7 @@ impl LogEntryApplier<'_> {
 
         // New VMs and volumes get the user's tag first, or the check would find them outside the user's scope.
         tag_new_objects(&before, self.state, &scope);
+        // `enforce_quotas` may also lower the limits and the priority of a changed VM.
         let checked = check_changes(&before, self.state, &scope, &grants)
             .and_then(|()| check_reserves(&before, self.state, &scope))
             .and_then(|()| enforce_quotas(&before, self.state));
@@ -148,6 +149,7 @@ fn check_vm_changes(
             continue;
         }
         if let Some((old, new)) = old.zip(new) {
+            // Only a cluster admin may add or remove a tag that gives access or has a quota.
             check_granting_tags(before, old.spec.annotations(), new.spec.annotations())?;
         }
         // Both versions must be in scope, so that a user can neither take a VM nor give one away.

@@ -53,6 +53,7 @@ impl LogEntryApplier<'_> {
         if let Some(rack) = rack {
             check_label("rack", rack)?;
         }
+        // Setting the same rack again makes no event.
         let Some(node) = self.state.nodes.get_mut(&id).filter(|node| node.rack.as_deref() != rack) else {
             return Ok(ApplyOutcome::Done);
         };
@@ -106,6 +107,8 @@ impl LogEntryApplier<'_> {
         Err(Refusal::invalid("address", format!("{address} is already an address of {}", other.name)))
     }
 
+    /// Records which of the proposer's bridges have `lost` their uplink, with an event for each change. `present` lists
+    /// the bridges in use that have an uplink there, with or without carrier.
     pub(super) fn report_uplinks(&mut self, lost: &BTreeSet<String>, present: &BTreeSet<String>) -> ApplyResult {
         let id = self.proposal.proposer;
         let node = self.host(id)?;

@@ -29,6 +29,7 @@ impl LogEntryApplier<'_> {
         let id = node.id;
         let text =
             format!("the quorum ends with the shutdown of {}: the guests that need it shut down first", node.name);
+        // A shutdown that is already stopping guests keeps its phase.
         if !self.state.shutdowns.is_cluster_stopping() {
             self.enter_shutdown_phase(ShutdownPhase::QuorumEnding);
             self.record_event(EventSubject::node(id), text);

@@ -67,6 +67,7 @@ impl LogEntryApplier<'_> {
         let under_this_name = access.users.get(&name).filter(is_present);
         let under_any_name = access.users.values().filter(is_present).find(|user| is_same_person(user));
 
+        // Users with limits must leave a reserve, so that they cannot lock the others out.
         let users_max = if scope.is_unlimited() || level < RESERVES_SINCE { USERS_MAX } else { unreserved(USERS_MAX) };
         let (key_hash, key_issued_at) = match under_this_name.or(under_any_name) {
             Some(user) if user.provider_subject.as_ref() == Some(&identity.subject) => {
@@ -131,6 +132,7 @@ impl LogEntryApplier<'_> {
     /// their rights were computed at sign-in. Returns the text of the event.
     pub(super) fn set_provider(&mut self, provider: Option<&OidcProvider>) -> Result<String, Refusal> {
         let Some(provider) = provider else {
+            // Disabling is refused if it is not set up.
             self.single_sign_on()?;
             self.state.access.single_sign_on = None;
             self.sign_out_provider_users();
@@ -155,9 +157,10 @@ impl LogEntryApplier<'_> {
         Ok(format!("users now sign in at {}", provider.issuer))
     }
 
+    /// Replaces a client secret that an earlier version put into the state by the ID of its file on the hosts.
     pub(super) fn move_client_secret(&mut self, secret: SecretsId) -> ApplyResult {
         let provider = &mut self.single_sign_on()?.provider;
-        // Otherwise another host was faster, or the provider was set again.
+        // If there is none left, another host was faster, or the provider was set again.
         if provider.client_secret.take().is_some() {
             provider.stored_secret = Some(secret);
         }
@@ -198,7 +201,8 @@ impl LogEntryApplier<'_> {
         self.state.access.single_sign_on.as_deref_mut().ok_or_else(missing)
     }
 
-    /// Their rights are computed at sign-in, so a change of the settings takes effect only if they sign in again.
+    /// Removes the users of single sign-on, which invalidates their sessions. Their rights are computed at sign-in, so
+    /// a change of the settings takes effect only if they sign in again.
     fn sign_out_provider_users(&mut self) {
         self.state.access.users.retain(|_, user| user.provider_subject.is_none());
     }

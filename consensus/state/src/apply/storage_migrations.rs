@@ -68,7 +68,8 @@ impl LogEntryApplier<'_> {
         Ok(ApplyOutcome::OperationAccepted(op))
     }
 
-    /// Checks that `from` is a replica of the volume and that no other migration is in progress.
+    /// Checks that `from` is a replica of the volume, that no rebuild fills or replaces it, and that no other migration
+    /// is in progress.
     pub(super) fn check_migratable(&self, volume: &Volume, from: ReplicaId) -> Result<(), Refusal> {
         self.find_replica(volume, from)?;
         self.check_not_rebuilding(volume, |rebuild| rebuild.to == from || rebuild.from == Some(from))?;
@@ -189,8 +190,8 @@ impl LogEntryApplier<'_> {
         Ok(ApplyOutcome::NewSetVersion(version))
     }
 
-    /// Takes effect immediately: nothing has to stop first, and writes still in flight go to a replica that does not
-    /// count.
+    /// Cancels a storage migration and removes its new replica, immediately: nothing has to stop first, and writes
+    /// still in flight go to a replica that does not count.
     pub(super) fn cancel_storage_migration(&mut self, id: VolumeId, op: OpId) -> ApplyResult {
         let volume = self.volume(id)?;
         let moving = find_migration(volume, op)?;

@@ -15,11 +15,10 @@ impl LogEntryApplier<'_> {
     /// Checks that the cluster can have such a VM in addition.
     pub(super) fn check_new_vm(&self, spec: &VmSpec, home: NodeId) -> Result<(), Refusal> {
         spec.validate()?;
-        self.check_volume_count(spec)?;
+        self.check_old_daemons_accept_disk_count(spec)?;
         // A witness cannot be a home.
         self.host(home)?;
-        // No other VM may have its name or one of its MAC addresses.
-        self.check_unique(spec, None)?;
+        self.check_name_and_macs_unique(spec, None)?;
         self.check_serials_unique(spec)?;
         for disk in &spec.disks {
             self.check_attachable(self.volume(disk.volume)?)?;
@@ -71,7 +70,8 @@ impl LogEntryApplier<'_> {
         Ok(ApplyOutcome::VmCreated(id))
     }
 
-    /// Any node may pass on a user's request. Allowed in every phase: the owner sees it and acts.
+    /// Records that a VM is to run or to stop, and on which home. Any node may pass on a user's request. Allowed in
+    /// every phase: the owner or the home sees it and acts.
     pub(super) fn set_desired(&mut self, id: VmId, desired: DesiredVmState, home: Option<NodeId>) -> ApplyResult {
         let vm = self.vm(id)?;
         let home = home.unwrap_or(vm.home);
@@ -126,8 +126,8 @@ impl LogEntryApplier<'_> {
         Ok(ApplyOutcome::Done)
     }
 
-    /// A request, not an order: the source sees it and aborts, unless the switchover was committed first. That holds
-    /// for a running VM migration. One in lockstep, a queued one and all other operations end at once.
+    /// Cancels an operation. For a running VM migration this is only a request: the source sees it and aborts, unless
+    /// the switchover was committed first. One in lockstep, a queued one and all other operations end at once.
     pub(super) fn cancel(&mut self, op: OpId) -> ApplyResult {
         let operation = self.state.operations.get(&op).ok_or(Refusal::NoSuchOperation(op))?;
         if operation.ended.is_some() {

@@ -5,7 +5,7 @@ use alloc::format;
 
 use super::{
     ApplyResult, EventSubject, LogEntryApplier,
-    volume_snapshots::{check_finished, check_writable},
+    volume_snapshots::{check_snapshot_finished, check_writable},
 };
 use crate::{
     command::{ApplyOutcome, Refusal},
@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Refuses a volume whose import was interrupted.
-pub(super) fn check_complete(volume: &Volume) -> Result<(), Refusal> {
+pub(super) fn check_import_finished(volume: &Volume) -> Result<(), Refusal> {
     if volume.import_incomplete {
         let reason = "an import into it was never finished, so its content is incomplete; import the image again, or \
                       delete the volume";
@@ -78,8 +78,8 @@ impl LogEntryApplier<'_> {
             }
             // These copy the content, so it must not be an unfinished import or snapshot.
             VolumeHoldPurpose::Export | VolumeHoldPurpose::Snapshot | VolumeHoldPurpose::Backup => {
-                check_complete(volume)?;
-                check_finished(volume)?;
+                check_import_finished(volume)?;
+                check_snapshot_finished(volume)?;
             }
             // A resync or a comparison of replicas works on any content.
             VolumeHoldPurpose::Copy | VolumeHoldPurpose::Verify => {}
@@ -103,8 +103,8 @@ impl LogEntryApplier<'_> {
         Ok(())
     }
 
-    /// Any incarnation of the holder's node may release it: the work of an earlier one ended with that. A hold is a
-    /// node's right to write to a volume that no running VM uses. `done` is false if the work was aborted.
+    /// Ends a hold. Any incarnation of the holder's node may do so: the work of an earlier one ended with that. `done`
+    /// is false if the work was aborted.
     pub(super) fn release_hold(&mut self, id: VolumeId, expect: Generation, done: bool) -> ApplyResult {
         let by = self.proposal.proposer;
         let volume = self.volume_at_generation(id, expect)?;
@@ -150,7 +150,7 @@ impl LogEntryApplier<'_> {
         self.active_hold(volume).filter(|hold| !hold.purpose.is_preemptible())
     }
 
-    pub(super) fn check_not_held(&self, volume: &Volume) -> Result<(), Refusal> {
+    pub(super) fn check_no_blocking_hold(&self, volume: &Volume) -> Result<(), Refusal> {
         match self.blocking_hold(volume) {
             Some(hold) => Err(self.hold_refusal(volume, hold)),
             None => Ok(()),

@@ -49,7 +49,7 @@ pub(super) fn check_not_snapshot(volume: &Volume) -> Result<(), Refusal> {
 }
 
 /// Refuses a snapshot that was begun and never finished.
-pub(super) fn check_finished(volume: &Volume) -> Result<(), Refusal> {
+pub(super) fn check_snapshot_finished(volume: &Volume) -> Result<(), Refusal> {
     if is_unfinished(volume) {
         let reason = format!(
             "it is a snapshot that was never finished; delete it with `{}`, and take another",
@@ -116,7 +116,7 @@ impl LogEntryApplier<'_> {
         let Some(snapshot) = volume.snapshot.as_ref().filter(|snapshot| !snapshot.is_finished) else {
             return Err(Refusal::wrong_volume_state(volume, "it is not a pending snapshot"));
         };
-        self.check_idle(volume)?;
+        self.check_no_migration_or_blocking_hold(volume)?;
         // Somebody else may have written before the last copy was made.
         self.check_writer(self.volume_at_generation(snapshot.source_volume, snapshot.generation)?)?;
         let is_usable =
@@ -148,7 +148,7 @@ impl LogEntryApplier<'_> {
             );
             return Err(Refusal::wrong_volume_state(snapshot, reason));
         }
-        check_finished(snapshot)?;
+        check_snapshot_finished(snapshot)?;
         self.check_volume_name_free(name)?;
         let sources = usable_sources(snapshot, chosen)?;
 
@@ -171,9 +171,9 @@ impl LogEntryApplier<'_> {
             if snapshot.snapshot.as_ref().is_none_or(|snapshot| snapshot.source_volume != *id) {
                 return Err(Refusal::wrong_volume_state(snapshot, format!("it is not a snapshot of {}", volume.name)));
             }
-            check_finished(snapshot)?;
+            check_snapshot_finished(snapshot)?;
             self.check_vm_stopped(volume)?;
-            self.check_idle(volume)?;
+            self.check_no_migration_or_blocking_hold(volume)?;
 
             let (sources, empty_pools) = self.replicas_after_rollback(volume, usable_sources(snapshot, chosen)?);
             let plan = RollbackPlan { sources, empty_pools, size: snapshot.size, snapshot_name: snapshot.name.clone() };
@@ -277,6 +277,7 @@ impl LogEntryApplier<'_> {
         Err(Refusal::wrong_volume_state(volume, reason))
     }
 
+    /// Creates a snapshot, or a clone if `snapshot` is `None`, with a copy of each of `sources` in the same pool.
     fn create_copy(
         &mut self,
         sources: &[(ReplicaId, PoolId)],

@@ -24,8 +24,8 @@ use crate::{
 };
 
 impl LogEntryApplier<'_> {
-    /// All replicas start in the in-sync set, and their nodes create them when they see the entry. Nothing is written
-    /// before that.
+    /// Creates an empty volume with a replica in each of `pools`. All start in the in-sync set, and their nodes create
+    /// them when they see the entry. Nothing is written before that.
     pub(super) fn create_volume(&mut self, name: &str, size: u64, pools: &[PoolId]) -> ApplyResult {
         check_name("volume", name)?;
         check_size(size)?;
@@ -75,7 +75,7 @@ impl LogEntryApplier<'_> {
         self.state.last_replica_id
     }
 
-    /// All of `replicas` are in its set; the first is the authority.
+    /// Adds a volume under a new ID. All of `replicas` are in its in-sync set; the first is the authority.
     pub(super) fn new_volume(
         &mut self,
         name: &str,
@@ -114,12 +114,12 @@ impl LogEntryApplier<'_> {
         id
     }
 
-    /// Nodes that see the volume gone delete their replicas of it.
+    /// Deletes a volume that nothing uses or depends on. Nodes that see it gone delete their replicas of it.
     pub(super) fn delete_volume(&mut self, id: VolumeId, expect: Generation) -> ApplyResult {
         let volume = self.volume_at_generation(id, expect)?;
         check_not_in_image(volume)?;
         self.check_unattached(volume)?;
-        self.check_idle(volume)?;
+        self.check_no_migration_or_blocking_hold(volume)?;
         // A clone that is yet to be created needs this volume as its source.
         self.check_no_pending_copies(volume)?;
         if let Some(snapshot) = self.state.snapshots_of(id).next() {
@@ -143,6 +143,7 @@ impl LogEntryApplier<'_> {
         if !annotations.notes.is_empty() {
             return Err(Refusal::wrong_volume_state(volume, "only VMs and images have notes"));
         }
+        // The VM's tags count while it is attached, so the volume's own may be removed, but none added.
         if volume.attached_vm.is_some() && !annotations.tags.is_subset(&volume.annotations().tags) {
             return Err(Refusal::wrong_volume_state(volume, "it has the tags of its VM; change those"));
         }
@@ -168,7 +169,7 @@ impl LogEntryApplier<'_> {
         } else {
             self.check_vm_stopped(volume)?;
         }
-        self.check_idle(volume)?;
+        self.check_no_migration_or_blocking_hold(volume)?;
 
         let volume = self.volume_mut(id)?;
         volume.size = size;
@@ -182,8 +183,8 @@ impl LogEntryApplier<'_> {
         Ok(ApplyOutcome::Done)
     }
 
-    /// Checks that no other copy of a running guest has this volume, since it would have the old size. A secondary
-    /// applies the new size before the guest runs there.
+    /// Checks that a volume can grow while it is attached. No other copy of a running guest may have it, since that
+    /// would have the old size. A secondary is no obstacle: it applies the new size before the guest runs there.
     fn check_online_grow(&self, volume: &Volume) -> Result<(), Refusal> {
         let Some(vm) = volume.attached_vm.and_then(|vm| self.state.vms.get(&vm)) else { return Ok(()) };
         let name = &vm.spec.name;
@@ -227,7 +228,7 @@ impl LogEntryApplier<'_> {
     }
 
     /// Checks that the volume is not migrating and has no hold that must not be interrupted.
-    pub(super) fn check_idle(&self, volume: &Volume) -> Result<(), Refusal> {
+    pub(super) fn check_no_migration_or_blocking_hold(&self, volume: &Volume) -> Result<(), Refusal> {
         if let Some(moving) = &volume.migration {
             let reason = format!(
                 "operation {} is migrating one of its replicas; wait for that to finish, or cancel it",
@@ -235,6 +236,6 @@ impl LogEntryApplier<'_> {
             );
             return Err(Refusal::wrong_volume_state(volume, reason));
         }
-        self.check_not_held(volume)
+        self.check_no_blocking_hold(volume)
     }
 }
