@@ -317,7 +317,8 @@ impl ChaosState {
         fault: InjectedFault,
     ) -> Result<&InjectedFault, FaultRefusal> {
         let now = fault.since;
-        // Two faults at once could cost the quorum.
+        // Two faults at once could cost the quorum. Clocks differ, so a fault still blocks for a while after it has
+        // expired.
         if one_at_a_time && let Some(other) = self.blocking_fault(now) {
             return Err(FaultRefusal::AnotherFaultActive { node: other.node, state: other.describe() });
         }

@@ -360,7 +360,8 @@ pub enum ApplyOutcome {
 }
 
 impl Command {
-    /// The VM and the generation that the command compares, if it changes who may run a VM (safety rule 1).
+    /// The VM and the generation that the command compares, if it changes who may run the VM or comes from its owner
+    /// (safety rule 1).
     #[must_use]
     pub fn expected_generation(&self) -> Option<(VmId, Generation)> {
         if let Self::Vm(command) = self { command.expected_generation() } else { None }
@@ -429,7 +430,7 @@ impl Command {
         matches!(self, Self::RemoveNode { .. })
     }
 
-    /// The migration that this is a step of, if any.
+    /// The migration or succession that this is a step of, if any; or the pair whose takeover failed.
     #[must_use]
     pub fn migration_op(&self) -> Option<OpId> {
         if let Self::Vm(command) = self { command.migration_op() } else { None }

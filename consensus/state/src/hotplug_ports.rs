@@ -45,7 +45,7 @@ impl VmSpec {
     }
 
     /// The same VM with a port for each device, if it has ports. Devices keep theirs; new ones get the lowest free
-    /// ones in their order. It has no more SATA disks than disks.
+    /// ones in their order. Also lowers its count of SATA disks to the number of disks that it has.
     #[must_use]
     pub fn assign_ports(mut self) -> Self {
         let disk_count = u8::try_from(self.data_disks().count()).unwrap_or(u8::MAX);
@@ -87,8 +87,8 @@ impl VmSpec {
         ports.disks.keys().eq(&disks)
             && ports.nics.keys().eq(&nics)
             && self.disk_slot_count() <= DATA_DISKS_MAX
-            && are_distinct(ports.disks.values(), self.disk_slot_count())
-            && are_distinct(ports.nics.values(), NICS_MAX)
+            && are_distinct_and_below(ports.disks.values(), self.disk_slot_count())
+            && are_distinct_and_below(ports.nics.values(), NICS_MAX)
     }
 }
 
@@ -107,7 +107,7 @@ fn assign<D: Ord + Copy>(ports: &mut BTreeMap<D, u8>, devices: impl Iterator<Ite
 }
 
 /// True if no port occurs twice, and all are below `max`.
-fn are_distinct<'a>(ports: impl Iterator<Item = &'a u8> + Clone, max: usize) -> bool {
+fn are_distinct_and_below<'a>(ports: impl Iterator<Item = &'a u8> + Clone, max: usize) -> bool {
     let all: BTreeSet<&u8> = ports.clone().collect();
     all.len() == ports.count() && all.iter().all(|port| usize::from(**port) < max)
 }

@@ -308,8 +308,9 @@ impl<'a> VmScheduler<'a> {
         self.existing_vm(guest).is_some_and(|vm| self.state.migration_swaps_roles(vm, node))
     }
 
-    /// The best node for `guest`: its secondary, then one where it stays protected, then the one with most of its
-    /// volumes, then one in a suitable rack, then the one with the most free memory and CPUs.
+    /// The best node for `guest` that has no blocker, other than `except`. In order of weight, it lacks the fewest
+    /// capabilities, has the firmware that the guest's TPM knows, is its secondary, keeps it protected, has most of its
+    /// volumes, is in a suitable rack, and has the most free memory and CPUs.
     #[must_use]
     pub fn best_node(&self, guest: VmToPlace<'_>, except: Option<NodeId>) -> Option<NodeId> {
         // No other host can beat one that has a volume and lacks nothing, so usually only those few are examined.
@@ -353,7 +354,8 @@ impl<'a> VmScheduler<'a> {
     }
 
     /// The suitable node in `among` with the smallest share of its memory assigned, for a VM whose volumes will follow
-    /// it. Stopped VMs count, because they start where they are.
+    /// it. Missing capabilities and rack conflicts weigh more than that share. Stopped VMs count, because they start
+    /// where they are.
     #[must_use]
     pub fn emptiest_node(&self, guest: VmToPlace<'_>, among: &BTreeSet<NodeId>) -> Option<NodeId> {
         let mut assigned = BTreeMap::<NodeId, u64>::new();
@@ -396,6 +398,7 @@ impl<'a> VmScheduler<'a> {
             Some(node.id) != except && !self.unresponsive.contains(&node.id) && self.blockers(guest, node).is_empty()
         };
         nodes.filter(is_suitable).map(move |node| NodeRank {
+            // What a host lacked when its daemon started, such as a bridge, is no blocker: it may have that by now.
             missing_capabilities: missing_capabilities(guest.spec, node),
             other_firmware: last_host.is_some_and(|last_host| firmware(last_host) != firmware(node)),
             // Its secondary has the guest's memory already, so the two nodes only swap roles.

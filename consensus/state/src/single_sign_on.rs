@@ -72,11 +72,13 @@ impl SingleSignOn {
     #[must_use]
     pub fn rights_of(&self, groups: &[String], is_exact: bool) -> Option<Rights> {
         let memberships = || self.groups.iter().enumerate().filter(|(_, grant)| groups.contains(&grant.group));
+        // A higher role ranks first. Within a role, a group without limits outranks those with limits.
         let rank = |GroupRole { role, scope, .. }: &GroupRole| {
             if is_exact {
                 (*role, scope.is_unlimited(), false)
             } else {
-                // Their sum would lift both limits, so only limits of the same kind are joined.
+                // An empty list means no limit, so the sum of a group limited by tags and one limited by networks would
+                // have none. Only groups with the same kinds of limits rank alike.
                 (*role, scope.tags.is_empty(), scope.networks.is_empty())
             }
         };
@@ -88,8 +90,8 @@ impl SingleSignOn {
 
         let mut scope = AccessScope::default();
         for grant in &counted {
-            join(&mut scope.tags, &grant.scope.tags);
-            join(&mut scope.networks, &grant.scope.networks);
+            add_up_to_limit(&mut scope.tags, &grant.scope.tags);
+            add_up_to_limit(&mut scope.networks, &grant.scope.networks);
         }
         // No tags means all VMs.
         if counted.iter().any(|grant| grant.scope.tags.is_empty()) {
@@ -104,7 +106,7 @@ impl SingleSignOn {
     }
 }
 
-fn join<T: Clone + PartialEq>(all: &mut Vec<T>, more: &[T]) {
+fn add_up_to_limit<T: Clone + PartialEq>(all: &mut Vec<T>, more: &[T]) {
     for item in more {
         if !all.contains(item) && all.len() < SCOPE_ITEMS_MAX {
             all.push(item.clone());
@@ -132,7 +134,7 @@ impl OidcProvider {
     }
 }
 
-/// The refusal omits the text, which may be a secret.
+/// Checks that a text is one line of limited length. The refusal omits the text, which may be a secret.
 pub(crate) fn check_text(setting: &'static str, text: &str) -> Result<(), InvalidSetting> {
     if (1..=OIDC_TEXT_MAX).contains(&text.len()) && !text.contains(char::is_control) {
         return Ok(());

@@ -14,7 +14,7 @@ pub fn sanitize(text: &str) -> String {
     clip(text, TEXT_MAX)
 }
 
-/// At most `max` bytes of `text`, without control characters.
+/// At most `max` bytes of `text`, with each control character replaced by a space.
 #[must_use]
 pub fn clip(text: &str, max: usize) -> String {
     let mut kept = String::new();

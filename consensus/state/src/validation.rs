@@ -28,9 +28,9 @@ impl VmSpec {
     pub fn validate(&self) -> Result<(), Refusal> {
         check_name("name", &self.name)?;
         self.check_memory_and_vcpus()?;
-        self.check_limits()?;
+        self.check_resource_limits()?;
         self.annotations().validate()?;
-        self.check_maximums()?;
+        self.check_hot_add_maximums()?;
 
         self.check_boot()?;
         if self.append.len() > KERNEL_CMDLINE_MAX || self.append.chars().any(char::is_control) {
@@ -41,7 +41,7 @@ impl VmSpec {
         self.check_nics()?;
         self.check_volumes()?;
         self.check_secure_boot()?;
-        self.check_screen()?;
+        self.check_screen_and_isos()?;
         self.check_hotplug_ports()
     }
 
@@ -115,7 +115,7 @@ impl VmSpec {
     }
 
     /// Checks the sizes up to which the VM can grow while it runs.
-    fn check_maximums(&self) -> Result<(), Refusal> {
+    fn check_hot_add_maximums(&self) -> Result<(), Refusal> {
         if let Some(max) = self.max_vcpus.filter(|max| !(self.vcpus..=*VCPUS.end()).contains(max)) {
             return Err(invalid("max-vcpus", format!("{max}; give {} to {}, or none", self.vcpus, VCPUS.end())));
         }
@@ -137,7 +137,7 @@ impl VmSpec {
         Err(invalid("max-memory", why))
     }
 
-    fn check_limits(&self) -> Result<(), Refusal> {
+    fn check_resource_limits(&self) -> Result<(), Refusal> {
         let limits = self.limits();
         let all = [
             ("iops", limits.iops, IOPS, ""),
@@ -172,7 +172,8 @@ impl VmSpec {
         self.machine.contains("q35")
     }
 
-    /// Secure Boot is a part of UEFI, whose variables only q35 can protect from the guest.
+    /// Checks that a VM with Secure Boot boots by UEFI, on q35: only that machine can protect the firmware's variables
+    /// from the guest.
     fn check_secure_boot(&self) -> Result<(), Refusal> {
         if !self.secure_boot {
             return Ok(());
@@ -189,8 +190,9 @@ impl VmSpec {
         Err(invalid("secure-boot", why))
     }
 
-    /// The CD-ROM drives come with the screen, and are on a controller that only q35 has.
-    fn check_screen(&self) -> Result<(), Refusal> {
+    /// Checks the screen and the ISOs. The CD-ROM drives come with the screen, and are on a controller that only q35
+    /// has.
+    fn check_screen_and_isos(&self) -> Result<(), Refusal> {
         if self.screen && !self.machine.contains("q35") {
             let why = format!("machine type {} does not support it; choose a pc-q35 type", self.machine);
             return Err(invalid("screen", why));
@@ -207,7 +209,8 @@ impl VmSpec {
         Ok(())
     }
 
-    /// Either a kernel that is present on its nodes, or the firmware boots from the first volume.
+    /// Checks that the VM boots in exactly one way: from a kernel on its host, or from a disk. `firmware()` is its
+    /// volume of UEFI variables, if it has one.
     fn check_boot(&self) -> Result<(), Refusal> {
         if !self.kernel.is_empty() {
             if self.firmware().is_some() {
@@ -244,6 +247,7 @@ impl Nic {
         }
 
         let fits = !self.bridge.is_empty() && self.bridge.len() <= BRIDGE_MAX;
+        // Linux allows no white space, `/` or `:` in the name of an interface.
         if !fits || !self.bridge.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/' && byte != b':') {
             let why =
                 format!("{:?} is not a valid bridge name; give the name of an interface", clip(&self.bridge, NAME_MAX));
@@ -292,7 +296,7 @@ pub fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
 /// Checks that other nodes can reach this address.
 ///
 /// # Errors
-/// [`Refusal::Invalid`] for a wildcard address.
+/// [`Refusal::Invalid`] for a wildcard or multicast address, or port 0.
 pub fn check_address(address: SocketAddr) -> Result<(), Refusal> {
     if address.ip().is_unspecified() || address.ip().is_multicast() || address.port() == 0 {
         return Err(invalid("address", format!("{address}; give the address and port at which other nodes reach it")));
@@ -300,7 +304,7 @@ pub fn check_address(address: SocketAddr) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Checks that the path is absolute, unambiguous and at most `max` bytes long.
+/// Checks that the path is absolute, free of control characters and at most `max` bytes long.
 pub(crate) fn check_path(what: &str, path: &str, max: usize) -> Result<(), Refusal> {
     if !path.starts_with('/') || path.len() > max || path.chars().any(char::is_control) {
         return Err(invalid(what, format!("give an absolute path of at most {max} bytes")));

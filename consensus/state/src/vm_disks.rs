@@ -105,6 +105,7 @@ impl VmSpec {
     pub(crate) fn insert_boot_disk(&mut self, volume: VolumeId) {
         let is_sata = match self.boot_disk() {
             Some(previous) => self.is_sata(previous),
+            // It boots from a kernel, or has no disk yet.
             None => self.sata_disks > 0,
         };
         let mut buses = Vec::from([if is_sata { DiskBus::Sata } else { DiskBus::Virtio }]);

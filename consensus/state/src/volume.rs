@@ -55,8 +55,8 @@ pub struct Volume {
     pub id: VolumeId,
     /// Unique in the cluster.
     pub name: String,
-    /// Size of the guest's disk in bytes: see [`crate::limits::VOLUME_BYTES`]. It only grows. Replicas have
-    /// [`Volume::stored_bytes`].
+    /// Size of the guest's disk in bytes: see [`crate::limits::VOLUME_BYTES`]. Only a rollback to a snapshot shrinks
+    /// it. Replicas have [`Volume::stored_bytes`].
     pub size: u64,
     /// The writer's fencing token: rises by one whenever `attached_vm`, `hold` or the owner of its VM changes.
     pub generation: Generation,
@@ -352,6 +352,7 @@ impl Volume {
     /// The only place that changes the set. It raises the version, so proposals that name an earlier one are refused.
     pub(crate) fn change_in_sync_set(&mut self, change: impl FnOnce(&mut BTreeSet<ReplicaId>)) -> u64 {
         change(&mut self.in_sync);
+        // Removed replicas leave `mismatched`, the list of those that a comparison found to differ.
         self.forget_removed_replicas();
         self.set_version = self.set_version.saturating_add(1);
 

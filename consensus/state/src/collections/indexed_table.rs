@@ -74,7 +74,7 @@ impl<K: Ord + Copy, V: Indexed> IndexedTable<K, V> {
         Some(removed)
     }
 
-    /// Indexes the row that was lent out, which only makes queries faster.
+    /// Brings the index up to date for the row that was lent out. Queries are correct without this, but slower.
     pub(crate) fn update_index(&mut self) {
         if let Some((key, old)) = self.borrowed_row.take() {
             let new = self.rows.get(&key).map(V::terms).unwrap_or_default();

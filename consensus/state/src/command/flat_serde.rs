@@ -18,6 +18,7 @@ use super::{
 
 impl Serialize for Command {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        // The encoding has only a command's own name, so a group is written as the command that it wraps.
         if let Self::Vm(command) = self {
             return command.serialize(serializer);
         }

@@ -86,6 +86,7 @@ pub(super) fn check_backups(
     // repository to itself.
     if let Command::Backup(BackupCommand::ClaimBackupTask { task, .. }) = &proposal.command {
         let is_running = |task: &&BackupTask| after.is_backup_task_running(task);
+        // A task that is not running after its claim conflicts with nothing.
         let Some(task) = after.backups.tasks.get(task).filter(is_running) else { return Ok(()) };
         let conflicts = |other: &BackupTask| {
             let is_prune = other.work.is_prune() || task.work.is_prune();

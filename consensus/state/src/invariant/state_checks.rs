@@ -133,7 +133,6 @@ impl ClusterState {
             let has_vms = self.vms.values().any(is_on_node);
             let has_pools = self.pools.values().any(|pool| pool.node == node.id);
             let rule = "a witness has no VMs, no pools and not the CA's key";
-            // On a node, `holds_ca_key` means that it holds the CA key.
             require(!has_vms && !has_pools && !node.holds_ca_key, rule, || node.name.clone())?;
         }
         Ok(())
@@ -348,6 +347,7 @@ impl ClusterState {
     /// Checks the number of migrations from or to each node. With more, each would take longer and slow its guest down.
     fn check_migration_slots(&self) -> CheckResult {
         for &node in self.nodes.keys() {
+            // Unlike `phase`, `display_phase` also shows a migration in lockstep.
             let takes_slot = |vm: &&Vm| match vm.display_phase() {
                 Migrating { from, to, .. } => from.node == node || to.node == node,
                 // A `SwitchedOver` VM has been copied completely, so it no longer counts.

@@ -312,7 +312,8 @@ fn is_reconfiguration(old: &Vm, new: &Vm, transition: ClusterStateTransition<'_>
     expected == new.spec
 }
 
-/// Only devices have changed, while the VM is stopped or at the request of its owner (safety rule 27).
+/// True if only devices, vCPUs or memory have changed, while the VM is stopped or at the request of its owner (safety
+/// rule 27).
 fn is_hotplug(old: &Vm, new: &Vm, transition: ClusterStateTransition<'_>) -> bool {
     let is_requested = matches!(transition.vm_command(),
         Some(&VmCommand::Plug { vm, .. } | &VmCommand::Unplug { vm, .. }) if vm == old.id);
@@ -364,12 +365,13 @@ fn check_phase(old: &Vm, new: &Vm, transition: ClusterStateTransition<'_>) -> Ch
     require(is_allowed(old, new, proposal) || starts_migration, "ownership follows the state diagram", details)?;
 
     let Some(owner) = new.phase.owner() else { return Ok(()) };
-    // A target may hand the VM back to the source without knowing whether that daemon still runs.
+    // The rest checks a new owner. A migration's source is exempt: the target, or an operator, may return the VM to it
+    // without knowing whether that daemon still runs.
     if old.phase.owner() == Some(owner) || is_handed_back(old, new) {
         return Ok(());
     }
     let current = after.nodes.get(&owner.node).map(|node| node.incarnation);
-    // The exception is `PromoteSuccessor`: the owner of a lockstep VM proposes it on behalf of its successor.
+    // A node takes a VM by its own proposal, except that the owner of a lockstep VM proposes for its successor.
     let may_take = owner.node == proposal.proposer || is_successor_promotion(old, new, proposal);
     let rule = "a node takes a VM only for itself or as a successor, in its current incarnation";
     require(may_take && current == Some(owner.incarnation), rule, details)
@@ -416,8 +418,9 @@ fn is_cold_migration(old: &Vm, new: &Vm, transition: ClusterStateTransition<'_>)
     })
 }
 
-/// True if this command, from this proposer, may take the VM from its old ownership phase to the new one. These are the
-/// arrows of the state diagram in the crate's documentation. `from` is a migration's source, and owns the VM while it
+/// True if this command, from this proposer, may take the VM from its old ownership phase to the new one: along an
+/// arrow of the state diagram in the crate's documentation, or by a daemon's restart, a host's loss or a change in a
+/// lockstep pair. The caller checks the start of a migration. `from` is a migration's source, and owns the VM while it
 /// is `Migrating`. `to` is the target, and owns it while it is `SwitchedOver`.
 fn is_allowed(old: &Vm, new: &Vm, proposal: &Proposal) -> bool {
     let by = proposal.proposer;
@@ -634,7 +637,7 @@ fn is_handed_back(old: &Vm, new: &Vm) -> bool {
     matches!((&old.phase, &new.phase), (SwitchedOver { from, .. }, Running { owner }) if from == owner)
 }
 
-/// Only the VM's current owner can update the failover history.
+/// Checks that only a VM's current owner records a completed failover.
 fn check_failovers(ClusterStateTransition { before, after, proposal }: ClusterStateTransition<'_>) -> CheckResult {
     let old = &before.failovers;
     let new = &after.failovers;
@@ -660,7 +663,8 @@ fn check_operations(transition: ClusterStateTransition<'_>) -> CheckResult {
             require(old.ended.is_some(), "an operation that runs is not forgotten", name)?;
             continue;
         };
-        // `accepted_at` is the time at which it was accepted, and `dequeued_at` the time at which it left the queue.
+        // `expected_kind` is the old kind, except that a queued migration may follow its VM to the generation that a
+        // change of the lockstep pair brings.
         let same = expected_kind(old, new, transition) == new.kind
             && old.accepted_index == new.accepted_index
             && old.accepted_at == new.accepted_at;

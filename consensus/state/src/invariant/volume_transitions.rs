@@ -129,6 +129,7 @@ impl ClusterStateTransition<'_> {
             if *volume == old.id && *name == new.name);
         let rule = "a volume is renamed only on request";
         require(old.name == new.name || is_renamed || self.is_parent_renamed(new), rule, what)?;
+        // `may_grow` also requires that this entry asks for it.
         let is_grown = new.size > old.size && self.may_grow(old);
         require(old.size == new.size || is_grown, "a volume only grows, and not while its VM migrates", what)?;
 
@@ -198,8 +199,9 @@ impl ClusterStateTransition<'_> {
         };
         require(requested, "a volume is attached and detached only on request", what)?;
 
-        // Only the owner can add a disk to a running guest, or know that the guest has released one. A VM that this
-        // entry creates or deletes counts as stopped.
+        // Only the owner can add a disk to a running guest, or know that the guest has released one. In lockstep,
+        // `is_from_owner` also requires a level at which the secondary follows such changes. A VM that this entry
+        // creates or deletes counts as stopped.
         let user = old.attached_vm.or(new.attached_vm);
         let vm_before = user.and_then(|vm| self.before.vms.get(&vm));
         let vm_after = user.and_then(|vm| self.after.vms.get(&vm));
@@ -338,6 +340,7 @@ impl ClusterStateTransition<'_> {
     /// `to`.
     fn may_remove(&self, old: &Volume, id: ReplicaId) -> bool {
         match (&self.proposal.command, &old.migration) {
+            // A rebuild that ends removes either the lost replica or its replacement.
             _ if self.is_surplus_of_rebuild(old, id) => true,
             // A snapshot's replica that was not created while writes were paused may show a later moment.
             (Command::Volume(VolumeCommand::FinishSnapshot { .. }), _) => self.is_late_copy(old, id),
@@ -363,6 +366,7 @@ impl ClusterStateTransition<'_> {
             (Command::Cancel { op }, Some(moving)) => *op == moving.op && id == moving.to,
             (Command::RemoveNode { node, .. }, moving) => {
                 let with_node = self.after.is_removed(*node) && self.before.node_of_replica(old, id) == Some(*node);
+                // The node's removal may also fail a VM migration, which then removes its unfinished replicas.
                 with_node || moving.is_some_and(|moving| self.is_reverted(old, moving, id))
             }
             // Many kinds of entries can fail a VM migration, which then removes its unfinished replicas.
@@ -448,6 +452,7 @@ impl ClusterStateTransition<'_> {
         }
         for &id in old.in_sync.difference(&new.in_sync) {
             let rule = "a replica leaves the set only if the writer drops it, or it is removed";
+            // `may_leave_set` also allows it for a replica on the failed host of a VM that restarts elsewhere.
             require(self.may_leave_set(old, new, id), rule, what)?;
         }
 

@@ -34,8 +34,8 @@ fn check_tracking(from: &Node) -> Option<PlacementBlocker> {
     Some(PlacementBlocker { kind: PlacementBlockerKind::Tracking, message })
 }
 
-/// QEMU loads the state of its own version and of older ones. A newer one may save a section that an older one rejects,
-/// and may do so only in a later epoch.
+/// Blocks a target whose QEMU might not load the guest. QEMU loads the state of its own version and of older ones. A
+/// newer one may save a section that an older one rejects, and may do so only in a later epoch.
 fn check_qemu(state: &ClusterState, from: &Node, to: &Node) -> Option<PlacementBlocker> {
     let here = &from.capabilities.qemu;
     let there = &to.capabilities.qemu;

@@ -61,6 +61,7 @@ impl VmScheduler<'_> {
             risks.push(RackRisk::Storm);
         }
 
+        // This omits snapshots, and volumes on a single node, which do not even survive that node.
         let volumes = self.volumes_confined_to(rack);
         if !volumes.is_empty() {
             risks.push(RackRisk::Volumes(volumes));

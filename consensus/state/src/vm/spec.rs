@@ -312,6 +312,8 @@ impl VmSpec {
             disk_layout: self.disk_layout.clone(),
             annotations: self.annotations().clone().with_change(*annotations.unwrap_or_default()).boxed(),
         };
+        // The layout refers to disks by position, so it follows the new list. A new count of SATA disks puts all later
+        // disks on virtio, unless the change also names their buses.
         changed.apply_layout_change(*disk_layout.unwrap_or_default(), sata_disks.is_some());
         changed.assign_ports()
     }
@@ -374,6 +376,8 @@ impl VmSpec {
             ("rng", *rng != new.rng),
             ("vmgenid", *vmgenid != new.vmgenid),
             ("sata-disks", *sata_disks != new.sata_disks),
+            // The layout also holds the boot order, and the buses also differ with the volumes or the SATA count. Those
+            // have their own entries.
             ("buses", *disk_layout != new.disk_layout && !self.disk_buses().eq(new.disk_buses())),
             ("boot-order", self.boot_order() != new.boot_order()),
             ("tags", self.annotations().tags != new.annotations().tags),
