@@ -155,6 +155,8 @@ impl SnapshotService {
         let vm = if request.of.vm.is_some() { user } else { None };
         let parts = consistent_parts(&state, &request.of, &volumes)?;
         if let Some(vm) = vm {
+            // A name that is taken, or a witness that would have to write the cloud-init disk, is refused before
+            // anything is cloned.
             self.check_vm_clonable(&state, vm, &request.to)?;
         }
         let reflink = self.reflink_pools(&state, &parts).await?;

@@ -56,6 +56,7 @@ impl TransferService {
         if let Some((path, name)) = seed.zip(seed_name.as_deref()) {
             let file = ImportVolume { format: Some(ImageFormat::Raw), ..whole_file(path, &pools) };
             let mut seed = self.imported_volume(&state, name, file).await?;
+            // The seed is too small to matter, so the job's progress is that of the boot disk.
             if let NewVolumeSource::File(file) = &mut seed.source {
                 file.reports_progress = false;
             }
@@ -85,6 +86,7 @@ impl TransferService {
 
         let pools = find_pool_ids(state, &request.pools)?;
         if let Some(bytes) = request.streamed_bytes {
+            // The client sends this disk later, so only the options and the announced size can be checked.
             check_streamed(&request, bytes)?;
             let size = volume_size(&request, bytes)?;
             return Ok(NewVolume::new(name.to_owned(), size, pools, NewVolumeSource::Stream { bytes }));

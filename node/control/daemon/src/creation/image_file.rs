@@ -120,6 +120,7 @@ impl CreationService {
         journal: &mut VmCreationJournal,
     ) -> Result<(), ApiError> {
         let paths: Vec<_> = [&file.request.path].into_iter().chain(&file.request.changes).cloned().collect();
+        // Uploads that are taken off the list cannot expire during the import.
         let uploads = self.uploads.take(&paths);
         let job = if file.reports_progress { job.for_reports() } else { CreationJob::default() };
 
@@ -157,7 +158,7 @@ impl CreationService {
         .await?
     }
 
-    /// Creates and fills the volume of `file`, whose disk is `image`, if that is complete.
+    /// Creates and fills the volume of `file`, whose disk is `image`.
     async fn create_from(
         &self,
         image: InspectedImage,
@@ -171,10 +172,11 @@ impl CreationService {
             view.total_bytes = file.bytes_with_changes(image.file_bytes());
         });
         let size = file.volume_size(image.size())?;
-        // The plan did not know the size of a compressed disk.
+        // The plan did not know the size of a compressed disk, and the pools' file systems must support it.
         if size != planned.size {
             pools::check_size(&self.volumes, &planned.pools, size).await?;
         }
+        // Finds a truncated image or a wrong checksum before the volume is created.
         let image = image.check_complete().await.map_err(convert_error)?;
 
         let empty = NewVolume::new(planned.name.clone(), size, planned.pools.clone(), NewVolumeSource::Blank);
@@ -182,6 +184,7 @@ impl CreationService {
         let filling = async {
             let mut held = self.hold_new_volume(volume).await?;
             let filled = self.copy_in(held.disk(), &image, &file.changes, &planned.pools, job).await;
+            // After a failure, the release leaves the volume marked as incomplete, so that no VM gets it.
             let released = held.release(filled.is_ok()).await.map_err(hold_error);
             filled.and(released)
         };
@@ -235,6 +238,7 @@ fn resolve_file(service: &CreationService, path: &String) -> Result<PathBuf, Api
     if let Some(upload) = service.uploads.file_of(path) {
         return upload;
     }
+    // The daemon can read any file of its host, so a remote user must be an admin to name one.
     check_host_paths([path])?;
     absolute(path).map(PathBuf::from)
 }

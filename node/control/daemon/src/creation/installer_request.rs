@@ -101,6 +101,6 @@ fn free_iso_name(state: &ClusterState, iso: &str, vm: &str, earlier_isos: &[Stri
 /// The pools in which a volume is in sync.
 fn in_sync_pools(state: &ClusterState, volume: &str) -> Result<Vec<String>, ApiError> {
     let volume = find_volume(state, volume)?;
-    // One of the replicas may be about to replace another.
+    // An existing volume can have one replica more than a new one may, while one replica replaces another.
     Ok(volume.in_sync.iter().take(REPLICAS_MAX - 1).map(|replica| state.replica_location(volume, *replica)).collect())
 }

@@ -78,7 +78,8 @@ impl CreationService {
                 continue;
             }
 
-            // The boot entries must be there before the VM's first start.
+            // The boot entries must be there before the VM's first start. If this node has no such firmware to build
+            // them for, the variables stay empty.
             if plan.new.needs_boot_entries
                 && let Some(variables) = self.local.hypervisor.uefi_variables_for_import(request.has_secure_boot())
             {
@@ -96,7 +97,8 @@ impl CreationService {
         uuid: Option<SmbiosUuid>,
         journal: &VmCreationJournal,
     ) -> Result<VmView, ApiError> {
-        // The node was checked before the copy. Anything missing since then may return, and the start waits for it.
+        // Whether its node can start it is not asked again. That was checked before the copy; anything missing since
+        // then may return, and the start waits for it.
         let state = self.cluster.current_state().await;
         // The new volumes name the same managing tool as their VM.
         for volume in journal.volumes(&state) {

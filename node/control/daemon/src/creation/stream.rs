@@ -67,6 +67,7 @@ impl CreationService {
                 let verifying = verify_received(hold.disk(), digest, &progress);
                 result = job.report(&progress, COPYING, verifying).await.map_err(convert_error);
             }
+            // After a failure, the release leaves the volume marked as incomplete, so that no VM gets it.
             let released = hold.release(result.is_ok()).await.map_err(hold_error);
             result = result.and(released);
         }

@@ -121,7 +121,8 @@ impl ImageService {
         Ok(seeds)
     }
 
-    /// Replicas may differ after a crash until the volume is opened, but each pool clones its own.
+    /// Opens volumes so that their replicas resync, and fails if that does not finish in a moment. Replicas may differ
+    /// after a crash until the volume is opened, but each pool clones its own.
     async fn resync_replicas(&self, volumes: &[VolumeId]) -> Result<(), ApiError> {
         self.cluster.reject_on_witness("add an image")?;
         let storage = self.local.require_volumes()?;

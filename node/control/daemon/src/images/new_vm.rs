@@ -66,7 +66,8 @@ impl ImageService {
         Box::pin(self.creation.plan_vm(state, NewVm { asked_limits, asked_priority, ..NewVm::new(vm, volumes) })).await
     }
 
-    /// Also gives the VM's NICs their MAC addresses, by which the network configuration names them.
+    /// Builds the content of the VM's cloud-init disk. Also gives the VM's NICs their MAC addresses, by which the
+    /// network configuration names them.
     fn build_seed(&self, vm: &mut CreateVm, settings: CloudInit) -> Result<Vec<u8>, ApiError> {
         let invalid =
             |setting: &str, error: &dyn std::error::Error| ApiError::invalid(format!("invalid {setting}: {error}"));
@@ -125,6 +126,7 @@ fn image_volumes(
                 disks.push(clone(disk.volume, disk_name(&vm.name, disks.len()), size)?);
             }
             DiskRole::Iso(_) => {
+                // An ISO holds an installer, so the VM also gets an empty disk to install to.
                 disks.push(NewVolume::for_installer(vm, disk_bytes, pools.to_vec()));
 
                 let name = format!("{}-iso", vm.name);

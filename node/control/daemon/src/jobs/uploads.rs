@@ -98,7 +98,8 @@ impl UnpackSpace for UnpackedFiles {
         Ok(file)
     }
 
-    /// The size is unknown until the end, so space is claimed in steps, with a sync before each.
+    /// The size is unknown until the end, so space is claimed in steps. A sync before each keeps a backlog of unsynced
+    /// data from delaying the Raft log, which is on the same file system.
     fn reserve(&mut self, file: &File, bytes: u64) -> io::Result<()> {
         while self.unused_bytes < bytes {
             file.sync_data()?;

@@ -89,7 +89,8 @@ async fn take_local(service: SnapshotService, request: SnapshotVolumesRpcRequest
         let moment = service.cluster.wall.now();
         let mut sources = sources(&state, volumes, &request, &generations)?;
         let cloned = if state.level >= BACKGROUND_CLONES_SINCE {
-            // Pins preserve the content, so the guest can resume before anything is cloned.
+            // Pins preserve the content, so the guest can resume before anything is cloned. `resume` fails if the pause
+            // has run out, because the guest may then have written before all pins were set.
             pin(&service.peers, &state, &mut sources, moment).await?;
             resume(pause.take(), &mut taken).await?;
             propose_snapshots(&service.cluster, &request, sources, moment, &mut made).await?;
@@ -151,6 +152,7 @@ pub(crate) async fn hold(volumes: &NodeStorage, ids: &[VolumeId]) -> Result<Vec<
             // replicas are up to date.
             let flushed = perform(volume.disk(), DiskOp::Flush).await;
             let status = volumes.status(*id).unwrap_or_default();
+            // No snapshot is made from an unhealthy replica, so it is not waited for.
             let replicas_agree = status.replicas.iter().all(|replica| !replica.healthy || replica.missing_bytes == 0);
             if flushed.is_ok() && replicas_agree {
                 break;
@@ -275,15 +277,14 @@ pub(crate) async fn wait_settled(cluster: &ClusterHandle, volumes: &[VolumeId]) 
 }
 
 /// Confirms the clones that `state` has, and drops the others. Returns the position in the log.
-/// `created_replicas` has the new snapshots, whose replicas are the clones. A snapshot is usable only after this
-/// confirmation.
+/// The clones are the replicas of the new `snapshots`. A snapshot is usable only after this confirmation.
 async fn confirm_clones(
     cluster: &ClusterHandle,
     state: &ClusterState,
-    created_replicas: &[VolumeId],
+    snapshots: &[VolumeId],
 ) -> Result<u64, ApiError> {
     let mut index = 0;
-    for id in created_replicas {
+    for id in snapshots {
         let deleted = || ApiError::new(ErrorCode::SnapshotNotFound, "the snapshot was deleted meanwhile");
         let volume = state.volumes.get(id).ok_or_else(deleted)?;
         let healthy = volume.replicas.iter().filter(|(_, replica)| replica.is_healthy());

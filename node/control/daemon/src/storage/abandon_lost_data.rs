@@ -150,12 +150,15 @@ impl AbandonLostDataPlanner<'_> {
             self.cancel_pending_start(vm)?;
         }
 
+        // This fails, rather than let the volume be deleted, if its most recent other copy is unusable now or unknown.
         if let Some(replica) = stale_copy(&self.state, &volume, self.node, self.down)? {
             return self.accept_stale_replica(&volume, replica);
         }
 
+        // A snapshot that survives on another host may still be wanted for a rollback, so the operator must decide.
         self.check_no_snapshot_left(&volume)?;
         if let Some(vm) = user {
+            // This deletes the VM too if it boots from the volume.
             self.take_from_vm(&volume, vm)?;
         }
 
@@ -189,7 +192,8 @@ impl AbandonLostDataPlanner<'_> {
         Ok(())
     }
 
-    /// Lost snapshots are deleted before their volume, so one that is left has a copy on another host.
+    /// Refuses to delete a volume that still has a snapshot. Lost snapshots are deleted before their volume, so one
+    /// that is left has a copy on another host.
     fn check_no_snapshot_left(&self, volume: &Volume) -> Result<(), ApiError> {
         let Some(snapshot) = self.state.snapshots_of(volume.id).next() else { return Ok(()) };
         let reason = format!("only the lost host has volume {}, but not its snapshot {}", volume.name, snapshot.name);

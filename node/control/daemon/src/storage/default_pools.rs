@@ -39,6 +39,7 @@ impl VolumeService {
 /// The pools with the most room, on different nodes. To keep reads local, they include the VM's `home` unless it has
 /// less than half as much as another.
 fn choose_pools(pools: &[PoolView], home: &str) -> Result<Vec<String>, ApiError> {
+    // `best_beside` picks the best ready pool on another node, and if possible in another rack, than those in its list.
     let half = PoolView::best_beside(pools, &[]).map_or(0, |best| best.placement_score() / 2);
     let local = pools.iter().filter(|pool| pool.node == home && pool.placement_score() >= half);
     let mut chosen = Vec::from_iter(PoolView::best_beside(local, &[]));

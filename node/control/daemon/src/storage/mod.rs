@@ -110,6 +110,7 @@ impl VolumeService {
         let pools = find_pool_ids(&*self.cluster.current_state().await, &pools)?;
         let name = request.name.clone();
         let size = request.size_bytes;
+        // The file system of each pool must support a file of this size. Free space is not checked.
         pools::check_size(self, &pools, size).await?;
 
         self.cluster
@@ -126,6 +127,7 @@ impl VolumeService {
         let volume = find_volume(&state, name)?;
         let size = request.size_bytes;
         let pools: Vec<PoolId> = volume.replicas.values().map(|replica| replica.pool).collect();
+        // The file system of each pool must support a file of this size. Free space is not checked.
         pools::check_size(self, &pools, size).await?;
 
         let id = volume.id;

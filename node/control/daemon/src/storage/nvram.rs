@@ -157,6 +157,7 @@ impl VolumeService {
 
         // The outcome may be unknown. If the command did commit, the volumes have a user and are not deleted.
         let ids: Vec<VolumeId> = created.iter().map(|disk| disk.volume).collect();
+        // `discard_volumes` returns those that it could not delete.
         if ids.is_empty() || discard_volumes(&self.cluster, &ids).await.is_empty() {
             return Err(refused);
         }
@@ -232,7 +233,7 @@ fn colocated_pools(state: &ClusterState, volume: &Volume, down: &DownNodes) -> V
 
     // If all of these hosts are down, the VM has to wait for them anyway.
     let mut pools = if reachable.is_empty() { in_sync } else { reachable };
-    // One of the replicas may be about to replace another.
+    // An existing volume can have one replica more than a new one may, while one replica replaces another.
     pools.truncate(pollux_state::limits::REPLICAS_MAX - 1);
     pools
 }

@@ -20,6 +20,7 @@ impl VolumeService {
         })?;
 
         let mut commands = Vec::new();
+        // Self-healing does not rebuild snapshots, so their replicas would keep a failed pool in use for ever.
         if view.state == PoolState::Failed {
             commands = snapshot_replica_removals(&state, pool, &self.cluster.down_nodes().await)?;
         }

@@ -81,6 +81,8 @@ pub(crate) fn start_local_verification(
     }
 
     let volumes = service.local.volumes().ok_or_else(starting_error)?;
+    // Refuses at once what the comparison would refuse, such as a volume with one replica or one that is being
+    // compared.
     volumes.check_verifiable(id).map_err(|reason| verify_error(&reason))?;
     let state = service.cluster.applied();
     let volume = state.volumes.get(&id).ok_or_else(|| verify_error(&VolumeVerifyError::NotFound(id)))?;

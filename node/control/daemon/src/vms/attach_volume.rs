@@ -40,6 +40,8 @@ impl VmService {
         if let Some(vm) = state.vms.get(&vm)
             && hotplug::uses_hotplug(&state, vm)
         {
+            // A firmware or TPM volume backs no device that can be unplugged. It is named as a disk, which the log
+            // refuses.
             let device = vm.spec.device_of(volume.id).unwrap_or(HotpluggableDevice::Disk(volume.id));
             self.change_device(vm, device, HotplugAction::Remove).await?;
             return self.volumes.volume(name).await;

@@ -45,6 +45,7 @@ fn common_flags<'a, Flags: Iterator<Item = &'a str>>(
     hosts: impl Iterator<Item = &'a HostCapabilities>,
     kind: impl Fn(&'a HostCapabilities) -> Flags,
 ) -> String {
+    // A node without QEMU runs no VMs, so it does not count.
     let flags = hosts.filter(|host| !host.qemu.is_empty()).map(|host| kind(host).collect::<BTreeSet<_>>());
     let common = flags.reduce(|common, of_host| &common & &of_host).unwrap_or_default();
     common.iter().flat_map(|flag| [",+", flag]).collect()

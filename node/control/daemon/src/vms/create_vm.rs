@@ -101,6 +101,7 @@ impl ValidatedNewVm {
 
 /// Refuses a VM with nothing to boot from, or with a kernel that the caller may not name.
 fn check_boot_source(request: &CreateVm) -> Result<(), ApiError> {
+    // The daemon can read any file of its host, so a remote user must be an admin to name one.
     check_host_paths([&request.kernel, &request.initrd])?;
     if request.kernel.is_empty() && request.volumes.is_empty() {
         let hint = "give --iso FILE for an installer, --image FILE for a cloud image, --volume NAME or --kernel FILE; \
@@ -144,6 +145,7 @@ impl VmService {
 
         let uefi = request.firmware() == Firmware::Uefi;
         let tpm = request.has_tpm();
+        // Refuses a volume that is named for a UEFI firmware or a TPM that the VM will not have.
         check_nvram_options(&name, (uefi, request.firmware_vars.as_deref()), (tpm, request.tpm_state.as_deref()))?;
         // UEFI variables and TPM state live on small volumes (NVRAM). Those that the request does not name are only
         // planned here, but the checks must see the VM with them.
@@ -180,7 +182,8 @@ impl VmService {
     }
 
     /// The blockers of the VM's start: prerequisites that its node lacks now, and a shutdown. `None`: it should not
-    /// start, and may be meant for a future host. Rejects a VM that could never start there.
+    /// start, and may be meant for a future host. Rejects a VM whose node lacks something for which a start does not
+    /// wait, such as memory or the CPU model.
     pub(crate) async fn missing_prerequisites(&self, new: &ValidatedNewVm) -> Result<Option<Vec<Blocker>>, ApiError> {
         let Some(spec) = new.spec_if_starting() else { return Ok(None) };
         let mut blockers = migration_preflight::missing_prerequisites(self, &spec, new.home).await?;

@@ -14,7 +14,7 @@ impl VmService {
         let state = self.cluster.current_state().await;
         let vm = find_vm(&state, name)?;
         let view = self.vm_view_by_name(name).await?;
-        // This decides whether they go to the recycle bin or are deleted at once.
+        // This decides whether the VM and its volumes go to the recycle bin or are deleted at once.
         let deletion = Deletion::new(&state, request.now);
         let delete = deletion.of_vm(vm.id);
         let Some(named) = request.volumes else {

@@ -28,6 +28,7 @@ impl VmService {
         let vm = find_vm(&before, name)?;
         let new_nic = request.add_nic.map(|nic| self.build_nic(nic, None)).transpose()?;
         if let Some(nic) = &new_nic {
+            // The cluster state does not show whether the VM's hosts can create the NIC, so they are asked.
             check_nic_on_hosts(&self.peers, &before, vm, nic).await?;
         }
 
@@ -102,6 +103,8 @@ impl DeviceDryRun<'_> {
         let vm = self.vm()?;
         let &Volume { id: volume, generation: expect, .. } = find_volume(&self.after, name)?;
         if uses_hotplug(&self.after, vm) {
+            // A firmware or TPM volume backs no device that can be unplugged. It is named as a disk, which the log
+            // refuses.
             return self.unplug(vm.spec.device_of(volume).unwrap_or(HotpluggableDevice::Disk(volume)));
         }
         self.apply(VolumeCommand::DetachVolume { vm: vm.id, volume, expect }.into())

@@ -25,6 +25,7 @@ pub(crate) async fn candidates(
 ) -> (Vec<PlacementCandidateView>, Option<String>) {
     let state = checker.state;
     let down = &down_nodes(checker.health.as_ref());
+    // `host_blockers` leaves out these kinds of the scheduler's blockers, so they are added separately.
     // A running VM's volumes are in use, and matter only where they are migrated to.
     let about: &[_] = if vm.phase.owner().is_some() { &[Together, Memory] } else { &[Together, Memory, Volume] };
     let checks = state.hosts().map(|node| async move {

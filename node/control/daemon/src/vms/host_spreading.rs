@@ -25,7 +25,7 @@ impl VmService {
         vm: &mut CreateVm,
         pools: &[String],
     ) -> Result<(), ApiError> {
-        // A kernel is a file on one host.
+        // A kernel is a file on one host, so a VM that boots one is not spread.
         if vm.node.is_some() || !vm.kernel.is_empty() {
             return Ok(());
         }
@@ -39,7 +39,7 @@ impl VmService {
         let pools = state.pools.values().filter(|pool| near.is_empty() || near.contains(&pool.id));
         let hosts = pools.map(|pool| pool.node).collect();
 
-        // The buses count disks that do not exist yet.
+        // `build_spec` would refuse the buses of disks that do not exist yet, so they are left out.
         let spec = self.build_spec(state, CreateVm { buses: Vec::new(), ..vm.clone() })?;
         // The VM is placed with the firmware and TPM volumes that it will get.
         let spec = with_nvram(&spec, missing_nvram(vm));

@@ -218,7 +218,8 @@ async fn commit_unplug(service: &VmService, id: VmId, device: HotpluggableDevice
         let vm = state.vms.get(&id).ok_or_else(vm_deleted_error)?;
         attempts += 1;
 
-        // Uses the earlier generation: a later pair's standby would have the device.
+        // Built first, so that it names the current generation. The log then refuses it if a new pair forms meanwhile,
+        // whose standby would have the device.
         let unplug = command(&service.cluster, vm, device.clone(), false);
         // A standby cannot drop a device, so the secondary replaces it with one that lacks the device.
         let rebuilt = vms.rebuild_standby(id, Some(device.clone())).await;
@@ -239,7 +240,7 @@ async fn commit_unplug(service: &VmService, id: VmId, device: HotpluggableDevice
         // Only a definite refusal is undone. After an unknown outcome, the removal may still commit (safety rule 2).
         let is_rejected = result.as_ref().is_err_and(|error| error.kind == ErrorKind::Conflict);
         if standby_lacks_device && is_rejected {
-            // The device stays in the cluster state, so the next owner's machine has it. A failure ends the pair.
+            // The device stays in the cluster state, so the standby must get it back. A failure of that ends the pair.
             let _ = vms.rebuild_standby(id, None).await;
         }
         return result;

@@ -75,6 +75,7 @@ impl VmService {
         Ok(PreflightView { vm: vm.spec.name.clone(), from: Some(builder.node_name(source)), targets })
     }
 
+    /// Returns a VM to the source of its migration after the switchover, on an operator's word that the target is dead.
     pub(crate) async fn take_back_vm(&self, name: &str, request: TakeBack) -> Result<VmView, ApiError> {
         let vm = find_vm(&*self.cluster.current_state().await, name)?.id;
         let expect = pollux_state::id::Generation(request.generation);

@@ -78,7 +78,7 @@ impl MigrationPreflightChecker<'_> {
     async fn migration_blockers(self, vm: &Vm, to: &Node) -> Vec<Blocker> {
         let mut found: Vec<Blocker> = phase_blocker(self.state, vm, to).into_iter().collect();
         let host_blockers = self.host_blockers(vm, to).await;
-        // A VM that stays stopped needs no memory now, and its secondary has it already.
+        // `to` needs no free memory if the VM stays stopped, or if it is the secondary and so has that memory already.
         let needs_no_memory = vm.phase.owner().is_none() || self.state.migration_swaps_roles(vm, to.id);
         found.extend(host_blockers.into_iter().filter(|blocker| !needs_no_memory || blocker.about != "memory"));
         found
@@ -101,6 +101,7 @@ impl MigrationPreflightChecker<'_> {
         found.extend(affinity_blockers(state, vm, to));
         if let Some(from) = owner {
             found.extend(source_blocker(from, health, state.level));
+            // These are the differences between the two hosts that rule out a live migration.
             let live = live_blockers(state, &vm.spec, from, to).into_iter();
             found.extend(live.map(|blocker| Blocker::new(blocker.kind.into(), blocker.message)));
         }
@@ -234,12 +235,12 @@ const TRANSIENT_BLOCKERS: &Remedies = &[
     ),
 ];
 
-/// Refuses a start on a node that can never run such a VM.
+/// Refuses a start on a node that has one of the [`PERMANENT_BLOCKERS`], which include a lack of memory.
 pub(crate) async fn check_startable(service: &VmService, spec: &VmSpec, on: NodeId) -> Result<(), ApiError> {
     missing_prerequisites(service, spec, on).await.map(drop)
 }
 
-/// Prerequisites for starting a VM that a node currently lacks. Rejects a VM that it can never run.
+/// Prerequisites for starting a VM that a node currently lacks. Rejects it if one is among the [`PERMANENT_BLOCKERS`].
 pub(crate) async fn missing_prerequisites(
     service: &VmService,
     spec: &VmSpec,
@@ -282,8 +283,9 @@ fn reject_if_blocked(
         .hint(format!("nothing was changed; {hint}")))
 }
 
-/// The affinity rules that migrating `vm` to `to` would violate. Allocated but unused memory does not block a manual
-/// migration. Nor does a keep-together rule, because one of the VMs has to go first.
+/// The affinity rules that migrating `vm` to `to` would violate, and a blocker if `to` is drained or a witness.
+/// Allocated but unused memory does not block a manual migration. Nor does a keep-together rule, because one of the VMs
+/// has to go first.
 fn affinity_blockers(state: &ClusterState, vm: &Vm, to: &Node) -> Vec<Blocker> {
     use PlacementBlockerKind::{Affinity, Apart, Drain, Label, Witness};
     scheduler_blockers(state, &DownNodes::new(), vm, to, &[Witness, Drain, Affinity, Label, Apart])

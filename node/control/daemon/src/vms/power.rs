@@ -46,7 +46,8 @@ impl VmService {
         } else {
             wanted
         };
-        // Refuses a node that can never run such a VM. One that is not stopped has no start to check.
+        // Refuses a node that lacks something for which a start does not wait, such as memory or the CPU model. A VM
+        // that is not stopped has no start to check.
         if matches!(vm.phase, VmOwnershipPhase::Stopped { .. }) {
             crate::vms::migration_preflight::check_startable(self, &vm.spec, home.unwrap_or(vm.home)).await?;
         }

@@ -84,6 +84,7 @@ impl VmService {
         self.vm_view_by_name(name).await
     }
 
+    /// Has the primary start comparing the secondary's copy with the guest.
     pub(crate) async fn verify_vm(&self, name: &str) -> Result<VmView, ApiError> {
         let state = self.cluster.current_state().await;
         let vm = find_vm(&state, name)?;
@@ -96,7 +97,7 @@ impl VmService {
     }
 }
 
-/// The owner of a VM whose secondary can take over.
+/// The owner of a VM whose secondary can take over. Refuses any other VM.
 fn lockstep_primary(vm: &Vm) -> Result<Owner, ApiError> {
     // `is_protecting` is false while the secondary still receives its first copy of the guest.
     let is_protected = vm.pair.as_ref().is_some_and(|pair| pair.is_protecting);

@@ -77,6 +77,7 @@ impl VmService {
             memory_mib: request.memory_mib.unwrap_or(from.memory_mib),
         };
         if to != from {
+            // Its hosts must have the additional memory, and all nodes must support growth.
             self.check_growth(&state, vm, from, to).await?;
             // More vCPUs or memory take the same path as a hotplugged device.
             let growth = HotpluggableDevice::Growth { from, to };
@@ -158,6 +159,7 @@ impl VmService {
         request: SetVm,
         conditional: bool,
     ) -> Result<ValidatedVmUpdate, ApiError> {
+        // The daemon can read any file of its host, so a remote user must be an admin to name one.
         check_host_paths(request.kernel.iter().chain(&request.initrd))?;
         // A running VM collects changes in `next_spec` until its restart, and this change builds on them.
         let current = vm.next_spec.as_deref().unwrap_or(&vm.spec);
@@ -165,6 +167,7 @@ impl VmService {
         let tpm = has_tpm(current, &request);
         let firmware_vars = request.firmware_vars.as_deref();
         let tpm_state = request.tpm_state.as_deref();
+        // Refuses a volume that is named for a UEFI firmware or a TPM that the VM will not have.
         check_nvram_options(&current.name, (uefi, firmware_vars), (tpm, tpm_state))?;
 
         let expect = if conditional { Some(Box::new(vm.into())) } else { None };
@@ -186,6 +189,7 @@ impl VmService {
         let full_spec = with_nvram(&next, nvram.iter().map(|volume| volume.kind));
         // Validate before creating any volume.
         full_spec.validate().map_err(|refusal| refusal_error(&refusal))?;
+        // A running VM must be able to restart on its host with the new settings.
         self.check_restartable(vm, &full_spec).await?;
         Ok(ValidatedVmUpdate { vm: vm.id, name: next.name, change, disks: next.disks, new_nvram: nvram })
     }
@@ -217,6 +221,7 @@ impl VmService {
             let additional = VmSpec { memory_mib: to.memory_mib - from.memory_mib, ..vm.spec.clone() };
             let (owner, secondary) = vm.owner_and_secondary();
             for host in owner.into_iter().chain(secondary) {
+                // This refuses a host that has too little free memory.
                 migration_preflight::check_startable(self, &additional, host.node).await?;
             }
         }

@@ -58,6 +58,7 @@ impl VmService {
 
         let CreateVm { limits, priority, .. } = vm;
         let new = Box::pin(self.validate_new_vm(&self.cluster.dry_run(&state, &boot_disk)?, vm)).await?;
+        // A quota would silently lower the limits and the priority. If the user asked for more, that is an error.
         new.check_caps(limits, priority)?;
         let waits_for = self.missing_prerequisites(&new).await?.unwrap_or_default();
         Ok(VmPlan { revision: None, waits_for, ..plan(&state, &new.result, &name)? })

@@ -65,7 +65,7 @@ pub(crate) fn initial_home(
         return Ok(preferred);
     }
 
-    // A witness runs no VMs: pick the healthy, undrained host with the most free memory.
+    // `preferred` is a witness, which runs no VMs: pick the healthy, undrained host with the most free memory.
     let rules_out = |blocker: &PlacementBlocker| {
         [PlacementBlockerKind::Peer, PlacementBlockerKind::Drain, PlacementBlockerKind::Qemu].contains(&blocker.kind)
     };

@@ -27,7 +27,7 @@ const UNPAIR_TIMEOUT_MS: u64 = 2_000;
 /// Everything that prevents `on` from being the secondary of `vm`.
 pub(crate) async fn secondary_blockers(checker: MigrationPreflightChecker<'_>, vm: &Vm, on: &Node) -> Vec<Blocker> {
     if vm.pair.as_ref().is_some_and(|pair| pair.secondary.node == on.id) {
-        // It already holds one.
+        // It is the secondary already.
         return Vec::new();
     }
     let mut found = checker.host_blockers(vm, on).await;

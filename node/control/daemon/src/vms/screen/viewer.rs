@@ -185,7 +185,8 @@ impl VncRelaySession {
             self.owner = owner;
             // `false`: a key that is still unconfirmed counts as lost, and is sent to the new owner.
             self.reconnect(false, Duration::ZERO);
-            // Too slow for a migration or failover: these keys were not meant for a rebooting guest.
+            // Too slow for a migration or failover, so the guest is rebooting. `blank` also discards the waiting keys,
+            // which were not meant for that.
             if self.unconfirmed.is_some_and(|since| since.elapsed() > BLANK_AFTER) {
                 self.relay.blank(&self.name);
             }
