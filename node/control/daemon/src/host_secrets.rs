@@ -36,6 +36,7 @@ pub(crate) async fn store(service: &HostSecretService, secret: Secret) -> Result
     let mut random = [0; 8];
     service.cluster.ids.fill(&mut random);
     let id = SecretsId(u64::from_le_bytes(random));
+    // This host's copy comes first, and must succeed. On a witness it fails, since that may hold no secrets.
     accept(service, id, secret.clone()).await?;
 
     let state = service.cluster.applied();

@@ -115,7 +115,8 @@ fn node_filter(state: &ClusterState, name: Option<&str>) -> Result<Option<NodeId
     name.map(|name| Ok(find_node(state, name)?.id)).transpose()
 }
 
-/// Numbers have no gaps, so the count of dropped events is known.
+/// One page of the events that match `query` and that the caller may see, with the cursor for the next page. Numbers
+/// have no gaps, so the count of dropped events is known.
 fn select_events(
     state: &ClusterState,
     query: &EventsQuery,

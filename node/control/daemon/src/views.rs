@@ -240,7 +240,8 @@ impl ApiViewBuilder<'_> {
             self.health.and_then(|all| all.get(&node)).is_some_and(|health| health.verdict != LivenessVerdict::Alive)
         };
         let must_replace = match self.state.reason_to_replace_secondary(vm) {
-            // A user has just asked for that node. Later it gets the copy whenever it can, and nobody waits for that.
+            // The user prefers another node. Clients wait for that only if this pair is older than the request, and the
+            // node responds. Otherwise it gets the copy whenever it can.
             Some(ReplaceSecondaryReason::Prefers(node)) => {
                 pair.since <= vm.protection_requested_at && !is_unresponsive(node)
             }
@@ -471,7 +472,8 @@ pub(crate) fn cost_view(cost: &EpochStats) -> api::LockstepCost {
     }
 }
 
-/// `since` is the time of the change, not of the read, or every long poll would return immediately.
+/// A migration's progress as users see it. `since` is the time of the change, not of the read, or every long poll would
+/// return immediately.
 pub(crate) fn progress_view(progress: &MigrationProgress, since: UnixMs) -> api::ProgressView {
     #[expect(clippy::cast_precision_loss, reason = "the rate is only displayed")]
     let mib_per_s = progress.bytes_per_s as f64 / f64::from(1 << 20);

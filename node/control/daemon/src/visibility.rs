@@ -47,7 +47,8 @@ pub(crate) fn operation(state: &ClusterState, operation: &Operation) -> bool {
     }
 }
 
-/// An event may name a VM and a volume that have since gone to different teams.
+/// True if the caller may see all that the event names: its VM and its volume may have gone to different teams since.
+/// An event about neither is hidden from users who are limited to tags.
 pub(crate) fn event(state: &ClusterState, event: &ClusterEvent) -> bool {
     match (event.vm, event.volume) {
         (Some(_), Some(_)) => vm_id(state, event.vm) && volume_id(state, event.volume),

@@ -93,7 +93,8 @@ pub(crate) fn sign_local(service: &CaKeyService, request: &HttpsSigningRequest) 
         .map_err(ClusterCaKeyError::Trust)
 }
 
-/// Browsers trust the CA for any site, so it must not sign arbitrary names.
+/// True for `localhost`, an IP address, or a name that begins with that of a node. Browsers trust the CA for any site,
+/// so it must not sign others.
 fn is_allowed_name(nodes: &[&str], name: &str) -> bool {
     let is_plain = name.bytes().all(|letter| letter.is_ascii_alphanumeric() || b"-.".contains(&letter));
     let is_of_node = is_plain && name.split('.').next().is_some_and(|first| nodes.contains(&first));

@@ -93,7 +93,8 @@ impl AccessService {
         self.cluster.wall.now().saturating_add(lifetime.as_secs() * 1000)
     }
 
-    /// Fails at once where a proposal would only time out, or add a refusal to the log.
+    /// Commits a change of the sessions. It fails at once where a proposal would only time out, or add a refusal to the
+    /// log.
     pub(super) async fn change_sessions(&self, command: AccessCommand) -> Result<(), ApiError> {
         // `age_ms` is the time since this node last heard from a leader.
         if self.cluster.leader_contact_age_ms().is_none_or(|age| age > READ_MS_MAX) {

@@ -146,7 +146,7 @@ impl AccessService {
         self.cluster.propose(AccessCommand::MoveClientSecret { secret }.into()).await.map(drop)
     }
 
-    /// Ends the sessions of a user whom the provider no longer puts into any group with a role.
+    /// Removes a user whom the provider no longer puts into any group with a role, which ends their sessions.
     async fn sign_out(&self, subject: &str) {
         let state = self.cluster.applied();
         let is_theirs = |(_, user): &(&String, &User)| user.provider_subject.as_deref() == Some(subject);

@@ -33,7 +33,7 @@ pub(super) const fn role_view(role: AccessRole) -> UserRole {
     }
 }
 
-/// Keeps the order of the tags, since the first is the default.
+/// Parses a user's limits. It keeps the order of the tags, since the first is the default.
 pub(super) fn scope_from_api(tags: &[String], networks: &[String]) -> Result<AccessScope, ApiError> {
     let networks = networks
         .iter()

@@ -26,7 +26,7 @@ use super::{
     inventory::Inventory,
     reading::{open_backup, reopen_backup},
     views,
-    workers::{self, api_permit, destination, find_repository, worker_error},
+    workers::{self, destination, find_repository, wait_for_worker_slot, worker_error},
 };
 use crate::{
     api_errors::refusal_error, host_paths::check_host_paths, name_lookup::find_vm, peers::rpc::ask,
@@ -37,6 +37,7 @@ impl Backups for BackupService {
     async fn create_backup(&self, request: CreateBackup) -> Result<BackupTaskView, ApiError> {
         let state = self.cluster.current_state().await;
         let vm = find_vm(&state, &request.vm)?;
+        // Without a name, this is the cluster's only writable repository.
         let repository = destination(&state, request.repository.as_deref())?;
         // That is the temporary VM in which a backup is being tested.
         if state.is_test_vm(vm) {
@@ -57,8 +58,8 @@ impl Backups for BackupService {
     }
 
     async fn backup(&self, name: &str, id: &str) -> Result<BackupDetailView, ApiError> {
-        let repository = self.repository_of(name, id).await?;
-        let _permit = api_permit(self).await?;
+        let repository = self.repository_of_visible_backup(name, id).await?;
+        let _permit = wait_for_worker_slot(self).await?;
         let open = reopen_backup(self, &repository, parse_id(id)?).await?;
         let disk = |contents: &DiskContents| BackupDiskView {
             name: contents.name.clone(),
@@ -75,7 +76,7 @@ impl Backups for BackupService {
 
     async fn delete_backup(&self, name: &str, id: &str) -> Result<BackupView, ApiError> {
         let repository = self.current_repository(name).await?;
-        let _permit = api_permit(self).await?;
+        let _permit = wait_for_worker_slot(self).await?;
         if repository.settings.read_only {
             return Err(ApiError::new(ErrorCode::FailedPrecondition, format!("repository {name} is read-only")));
         }
@@ -88,7 +89,7 @@ impl Backups for BackupService {
     }
 
     async fn restore_backup(&self, name: &str, id: &str, request: RestoreBackup) -> Result<RestoredVmView, ApiError> {
-        let repository = self.repository_of(name, id).await?;
+        let repository = self.repository_of_visible_backup(name, id).await?;
         let id = parse_id(id)?;
         let service = self.clone();
         // It goes on if the client leaves, so that no half-made VM remains.
@@ -100,8 +101,8 @@ impl Backups for BackupService {
 
     /// Queues a restore test, which boots the backup as a temporary VM.
     async fn prove_backup(&self, name: &str, id: &str, request: ProveBackup) -> Result<BackupTaskView, ApiError> {
-        let repository = self.repository_of(name, id).await?;
-        let _permit = api_permit(self).await?;
+        let repository = self.repository_of_visible_backup(name, id).await?;
+        let _permit = wait_for_worker_slot(self).await?;
         let open = reopen_backup(self, &repository, parse_id(id)?).await?;
         let info = &open.contents.info;
         let definition = Definition::parse(&open.contents)?;
@@ -155,7 +156,8 @@ impl BackupService {
         self.backup_task(&id.0.to_string()).await
     }
 
-    /// Refuses to delete a backup that its job protects, or that a restore or a task may still need.
+    /// Refuses to delete a backup that a restore or a task may still need. Only an admin may delete one that its job
+    /// protects.
     fn check_deletable(&self, repository: RepositoryId, backup: &BackupInfo, id: &str) -> Result<(), ApiError> {
         if let Some(job) = &backup.job
             && self.cluster.applied().backups.job_named(job).is_some_and(|job| job.settings.protects_backups)
@@ -177,14 +179,14 @@ impl BackupService {
         Ok(())
     }
 
-    /// A repository can be read without a quorum.
+    /// Finds a repository in the newest state that is available: it can be read without a quorum, too.
     async fn current_repository(&self, name: &str) -> Result<BackupRepository, ApiError> {
         find_repository(&*self.cluster.current_state().await, name).cloned()
     }
 
     async fn list_backups(&self, name: &str, vm: Option<&str>) -> Result<Vec<BackupView>, ApiError> {
         let repository = self.current_repository(name).await?;
-        let _permit = api_permit(self).await?;
+        let _permit = wait_for_worker_slot(self).await?;
         let list = workers::open(self, &repository)
             .await?
             .list(vm)
@@ -193,7 +195,7 @@ impl BackupService {
         Ok(self.visible_backups(list.backups).map(|info| views::backup(&repository, info)).collect())
     }
 
-    /// A user with limits has the backups of the VMs that they have now.
+    /// The backups that the caller may see. A user who is limited to tags sees those of the VMs that they have now.
     fn visible_backups(&self, all: Vec<BackupInfo>) -> impl Iterator<Item = BackupInfo> + use<> {
         let own: Option<BTreeSet<String>> = if visibility::everything() {
             None
@@ -204,11 +206,11 @@ impl BackupService {
     }
 
     /// The repository of a backup, unless that backup is hidden from the user.
-    async fn repository_of(&self, name: &str, id: &str) -> Result<BackupRepository, ApiError> {
+    async fn repository_of_visible_backup(&self, name: &str, id: &str) -> Result<BackupRepository, ApiError> {
         let repository = self.current_repository(name).await?;
         // For a user who is limited to a tag, the lookup fails unless the backup is of one of their VMs.
         if !visibility::everything() {
-            let _permit = api_permit(self).await?;
+            let _permit = wait_for_worker_slot(self).await?;
             self.find_backup(&repository, id).await?;
         }
         Ok(repository)
@@ -259,7 +261,7 @@ pub(crate) async fn serve_disk(
     id: &str,
     disk: &str,
 ) -> Result<Box<dyn Duplex>, ApiError> {
-    let repository = service.repository_of(name, id).await?;
+    let repository = service.repository_of_visible_backup(name, id).await?;
     let open = open_backup(service, &repository, parse_id(id)?).await?;
     let Some(contents) = open.contents.disks.iter().find(|contents| contents.name == disk).cloned() else {
         return Err(ApiError::new(ErrorCode::BackupNotFound, format!("backup {id} has no disk {disk}")));

@@ -158,7 +158,8 @@ impl BackupPass<'_> {
         };
         let result = result.await;
 
-        // Holds are released whatever the result. A start of the VM may have taken them away already.
+        // Holds are released whatever the result, and as complete (`true`), since a backup only reads. A start of the
+        // VM may have taken them away already.
         for volume in held {
             if let Err(error) = volume.release(true).await {
                 tracing::debug!(%error, "a volume was taken over during its backup");
@@ -189,8 +190,9 @@ impl BackupPass<'_> {
 
         let pause = self.pause_guest().await?;
         let time = self.service.cluster.wall.now();
-        let copies = self.fix_contents(id, time, plan, handles, scratch_files).await?;
+        let copies = self.take_point_in_time_views(id, time, plan, handles, scratch_files).await?;
         let state = self.service.cluster.applied();
+        // The views were taken one by one. They show the same moment only if the VM was paused or stopped throughout.
         let vm = self.check_one_moment(&state, handles, pause.as_ref())?;
         let files = definition::files(&state, vm)?;
         let info = BackupInfo {
@@ -240,7 +242,7 @@ impl BackupPass<'_> {
     }
 
     /// Takes a point-in-time view of each volume, which also starts its changed block bitmap for backup `id`.
-    async fn fix_contents(
+    async fn take_point_in_time_views(
         &self,
         id: u64,
         time: UnixMs,
@@ -275,7 +277,8 @@ impl BackupPass<'_> {
         Ok(copies)
     }
 
-    /// The views show one moment only if nobody can have written in between. Returns the VM as `state` has it.
+    /// Checks that nobody can have written while the volumes' point-in-time views were taken, so that they show one
+    /// moment. Returns the VM as `state` has it.
     fn check_one_moment<'state>(
         &self,
         state: &'state ClusterState,

@@ -68,10 +68,10 @@ impl Inventory<'_> {
     }
 
     /// Records the backups that an older version or an earlier cluster has made. What fails is left for the next time.
-    pub(super) async fn adopt(&self, differences: &Differences) {
+    pub(super) async fn adopt_unrecorded(&self, differences: &Differences) {
         // Nothing is recorded until all nodes support the inventory, and only for repositories that this cluster writes
         // to.
-        if !self.is_kept() || self.repository.settings.read_only {
+        if !self.is_supported() || self.repository.settings.read_only {
             return;
         }
 
@@ -110,7 +110,7 @@ impl Inventory<'_> {
 
     /// Removes backups from the log's inventory, if all nodes support one. Their files stay in the repository.
     pub(super) async fn forget(&self, backups: &[u64]) -> Result<(), ApiError> {
-        if self.is_kept() {
+        if self.is_supported() {
             for backups in backups.chunks(BACKUPS_PER_ENTRY) {
                 let forget = BackupCommand::ForgetBackups { repository: self.repository.id, backups: backups.into() };
                 self.service.cluster.propose(forget.into()).await?;
@@ -124,7 +124,7 @@ impl Inventory<'_> {
     }
 
     /// False until all nodes support the inventory.
-    fn is_kept(&self) -> bool {
+    fn is_supported(&self) -> bool {
         self.service.cluster.applied().level >= BACKUP_INVENTORY_SINCE
     }
 }

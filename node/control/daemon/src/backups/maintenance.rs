@@ -36,7 +36,7 @@ pub(super) async fn prune(
     // The data of a vanished backup looks unneeded, but restores again once its snapshot file is back.
     let inventory = Inventory { service, repository, worker: &worker };
     let differences = inventory.compare().await?;
-    inventory.adopt(&differences).await;
+    inventory.adopt_unrecorded(&differences).await;
     if !differences.missing.is_empty() || !differences.damaged_files.is_empty() {
         let what = match &differences.damaged_files[..] {
             [first, ..] => format!("{first} is damaged"),
@@ -69,7 +69,7 @@ pub(super) async fn verify(
 
     let inventory = Inventory { service, repository, worker: &worker };
     let differences = inventory.compare().await?;
-    inventory.adopt(&differences).await;
+    inventory.adopt_unrecorded(&differences).await;
 
     let has_damaged_snapshots = !differences.damaged_files.is_empty();
     let error = damage_error(repository, &findings, &differences.missing, has_damaged_snapshots);
@@ -94,7 +94,8 @@ pub(super) async fn report_findings(cluster: &ClusterHandle, repository: &Backup
     }
 }
 
-/// If too many backups are damaged, it names the newest.
+/// The log's record of the damage: the backups in `findings`, and those already `known`. If there are too many, the
+/// newest of the findings come first.
 fn damage(error: &ApiError, findings: &VerifyFindings, known: &BTreeSet<u64>) -> RepositoryDamage {
     let found = findings.damaged_backups.iter().rev().map(|backup| backup.id);
     let backups = found.chain(known.iter().copied()).take(DAMAGED_BACKUPS_MAX).collect();
@@ -114,7 +115,8 @@ async fn record_damage(
     cluster.propose(BackupCommand::RecordRepositoryDamage { repository, damage }.into()).await.map(drop)
 }
 
-/// The worst finding, with its remedy. The next verification reports the others, unless they are repaired.
+/// The error for the worst finding, with its remedy; `None` if nothing is wrong. The next verification reports the
+/// others, unless they are repaired.
 fn damage_error(
     repository: &BackupRepository,
     findings: &VerifyFindings,

@@ -16,7 +16,7 @@ use super::{
     inventory::Inventory,
     maintenance::{loss_remedy, missing_text},
     secrets, views,
-    workers::{self, access, api_permit, find_repository, worker_error},
+    workers::{self, access, find_repository, wait_for_worker_slot, worker_error},
 };
 use crate::{node_backups::RepositorySecrets, services::BackupService, visibility};
 
@@ -124,6 +124,7 @@ impl Repositories for BackupService {
             return Err(ApiError::new(ErrorCode::DataLossRisk, message).hint(hint));
         }
 
+        // The repository may have damage that only this cluster knows of, or can repair.
         if !request.force {
             self.check_safe_to_remove(repository).await?;
         }
@@ -213,7 +214,7 @@ impl Repositories for BackupService {
     async fn repository_loss(&self, name: &str) -> Result<RepositoryLossView, ApiError> {
         let state = self.cluster.current_state().await;
         let repository = find_repository(&state, name)?;
-        let _permit = api_permit(self).await?;
+        let _permit = wait_for_worker_slot(self).await?;
         let worker = workers::open(self, repository).await?;
         let mut differences = Inventory { service: self, repository, worker: &worker }.compare().await?;
 
@@ -232,7 +233,7 @@ impl Repositories for BackupService {
     async fn accept_repository_loss(&self, name: &str) -> Result<RepositoryLossView, ApiError> {
         let state = self.cluster.current_state().await;
         let repository = find_repository(&state, name)?;
-        let _permit = api_permit(self).await?;
+        let _permit = wait_for_worker_slot(self).await?;
         let worker = workers::open(self, repository).await?;
         let inventory = Inventory { service: self, repository, worker: &worker };
         let differences = inventory.compare().await?;
@@ -241,6 +242,7 @@ impl Repositories for BackupService {
 
         // The inventory is in the log, but damaged files can be deleted only from a writable repository.
         if repository.settings.read_only {
+            // Only damaged files were found, so the command would achieve nothing.
             if differences.missing.is_empty() && !differences.damaged_files.is_empty() {
                 return Err(ApiError::new(ErrorCode::FailedPrecondition, format!("repository {name} is read-only")));
             }
@@ -261,8 +263,8 @@ impl Repositories for BackupService {
 impl BackupService {
     /// Refuses if the repository has damage that only this cluster knows of, or can repair.
     async fn check_safe_to_remove(&self, repository: &BackupRepository) -> Result<(), ApiError> {
-        let _permit = api_permit(self).await?;
-        // A repository whose storage is gone can be removed.
+        let _permit = wait_for_worker_slot(self).await?;
+        // A repository that cannot be opened, as when its storage is gone, can be removed.
         let Ok(worker) = workers::open_for_repairs(self, repository).await else { return Ok(()) };
 
         // Afterwards nobody has the key from which a damaged key file can be rewritten.
@@ -344,7 +346,7 @@ impl BackupService {
             (None, Some(known)) => OpenWith::Keys(Box::new(known.keys)),
             (None, None) => OpenWith::NewKey,
         };
-        let _permit = api_permit(self).await?;
+        let _permit = wait_for_worker_slot(self).await?;
         let access = access(settings, credentials.clone(), ca_certificates.clone());
         match self.node_backups.program.open(access, with).await {
             Ok((_, keys)) => Ok(RepositorySecrets { keys, credentials, ca_certificates }),

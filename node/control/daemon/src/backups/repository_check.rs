@@ -14,7 +14,7 @@ use pollux_state::{
 use super::{
     maintenance::{lost_key_file_text, repaired_files_text, report_findings},
     views,
-    workers::{self, api_permit, find_repository, repository_by_id, worker_error},
+    workers::{self, find_repository, repository_by_id, wait_for_worker_slot, worker_error},
 };
 use crate::{name_list_format::format_names, peers::rpc::ask, services::BackupService};
 
@@ -75,7 +75,7 @@ impl BackupService {
     /// Opens the repository as a new cluster would, and repairs what prevents that. Returns a warning if it was
     /// damaged.
     pub(super) async fn check_recovery_key(&self, repository: &BackupRepository) -> Result<Option<String>, ApiError> {
-        let _permit = api_permit(self).await?;
+        let _permit = wait_for_worker_slot(self).await?;
         let worker = workers::open_for_repairs(self, repository).await?;
         self.check_recovery_key_with(&worker, repository).await
     }
@@ -136,7 +136,7 @@ pub(crate) async fn inspect_repository(
     let own_pools = state.pools.values().filter(|pool| pool.node == service.cluster.identity.node());
     let pools = own_pools.map(|pool| (pool.name.clone(), pool.path.clone().into())).collect();
 
-    let _permit = api_permit(service).await?;
+    let _permit = wait_for_worker_slot(service).await?;
     let worker = workers::open(service, &repository).await?;
     worker.location_hazards(pools).await.map_err(|error| worker_error(&service.cluster, &repository.name, &error))
 }

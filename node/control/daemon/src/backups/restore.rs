@@ -57,7 +57,7 @@ impl BackupService {
         let original_macs: Vec<_> = definition.vm.nics.iter().map(|nic| parse_mac(nic.mac.as_ref()?).ok()).collect();
         let names = definition.adapt(disks, &request, is_test, &mut warnings);
         let state = self.cluster.current_state().await;
-        check_free(&state, &definition.vm, &names, is_test)?;
+        check_names_and_macs_free(&state, &definition.vm, &names, is_test)?;
 
         let pools = self.choose_pools(&definition, disks, request.pools, is_test).await?;
         let mut creations = Vec::new();
@@ -221,6 +221,7 @@ impl BackupService {
         let mut accepted = CreateVm {
             placement: SetVmAffinity::default(),
             protection: Protection::None,
+            // A test has the original's MAC addresses, which may be in use. The caller adds its NICs, disconnected.
             nics: if is_test { Vec::new() } else { wanted.nics.clone() },
             ..wanted.clone()
         };
@@ -232,6 +233,7 @@ impl BackupService {
         ];
         for (what, add) in additions {
             let richer = add(accepted.clone());
+            // The VM had none, so there is nothing to add.
             if richer == accepted {
                 continue;
             }
@@ -373,7 +375,12 @@ fn check_intact(backup: u64, vm: &CreateVm, disks: &[DiskContents]) -> Result<()
 }
 
 /// Refuses names and MAC addresses that the cluster has.
-fn check_free(state: &ClusterState, vm: &CreateVm, volumes: &[String], is_test: bool) -> Result<(), ApiError> {
+fn check_names_and_macs_free(
+    state: &ClusterState,
+    vm: &CreateVm,
+    volumes: &[String],
+    is_test: bool,
+) -> Result<(), ApiError> {
     check_name("name", &vm.name).map_err(|refusal| refusal_error(&refusal))?;
     let taken = |what: String, hint: &str| ApiError::new(ErrorCode::AlreadyExists, what).hint(hint);
     if state.vm_named(&vm.name).is_some() {

@@ -200,8 +200,8 @@ pub(super) fn cleanup_step(state: &ClusterState, task: BackupTaskId) -> Option<C
     }
 }
 
-/// Stops and deletes the temporary VM and the volumes of a restore test, retrying each step until a timeout.
-/// False if something is left.
+/// Stops and deletes the temporary VM and the volumes of a restore test, retrying each step. False if that times out. A
+/// VM on a host that is down is left to the leader, and does not count.
 async fn clean_up(cluster: &ClusterHandle, task: BackupTaskId) -> bool {
     let steps = async {
         while let Some(step) = cleanup_step(&cluster.applied(), task) {

@@ -70,6 +70,7 @@ fn object_lock_ms(state: &ClusterState, task: &BackupTask) -> Option<u64> {
 /// Starts an attempt at each backup task in the log that is for this host, and cancels those that no longer are.
 /// Never returns.
 pub(super) async fn run(service: &BackupService) {
+    // The daemon has started its volumes before it calls this. `me` is this node with its incarnation.
     let Some(me) = service.local.volumes().map(pollux_pools::NodeStorage::owner) else { return };
     let mut applied = service.cluster.consensus.watch();
     let mut attempts = JoinSet::new();

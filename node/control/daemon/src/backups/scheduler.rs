@@ -79,6 +79,7 @@ fn test_cleanups(state: &ClusterState) -> Vec<Command> {
 
 /// Begins a run that is due, or sets back a schedule that a wrong clock has advanced.
 fn job_step(state: &ClusterState, job: &BackupJob, now: UnixMs) -> Option<BackupCommand> {
+    // Nodes below this level do not know the entry that sets a schedule back.
     if job.is_ahead_of(now) && state.level >= BACKUP_INVENTORY_SINCE {
         return Some(BackupCommand::RewindBackupJob { job: job.id, expected_due_at: job.last_due_at });
     }

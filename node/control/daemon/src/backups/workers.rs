@@ -102,7 +102,7 @@ pub(super) async fn open_in_background(
 }
 
 /// Waits until an API request may start a worker.
-pub(super) async fn api_permit(service: &BackupService) -> Result<SemaphorePermit<'_>, ApiError> {
+pub(super) async fn wait_for_worker_slot(service: &BackupService) -> Result<SemaphorePermit<'_>, ApiError> {
     service.node_backups.api_workers.acquire().await.map_err(|error| ApiError::internal(error.to_string()))
 }
 

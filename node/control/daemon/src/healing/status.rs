@@ -29,6 +29,7 @@ pub(crate) struct HealingStatus {
 
 /// Computes the plans that the leader computes. Empty if the health of the nodes is unknown.
 pub(crate) fn healing_status(state: &ClusterState, seen: &Observations) -> HealingStatus {
+    // Below this level, some nodes do not support self-healing, so there are no plans.
     if state.level < HEALING_SINCE || seen.nodes.is_empty() {
         return HealingStatus::default();
     }

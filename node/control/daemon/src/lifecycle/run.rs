@@ -158,11 +158,11 @@ pub async fn run_with(
     let run = RunningDaemon { config, dir, node, daemon, shutdown, guests_off, api_stop };
     // `run_until_shutdown` ends all the others, by cancelling the two tokens.
     let (served, result, ..) = tokio::join!(
-        run.serve(),
+        run.serve_socket(),
         run.run_until_shutdown(),
         run.serve_https(),
-        run.count_events(),
-        run.lead(),
+        run.monitor(),
+        run.do_cluster_work(),
         run.api_stop.run_until_cancelled(Box::pin(crate::nodes::links::configure(&run.daemon.nodes))),
         run.inject_faults(),
         run.serve_metrics(metrics_listener)
@@ -188,12 +188,13 @@ struct RunningDaemon {
 
 impl RunningDaemon {
     /// Serves the API. Without it the daemon cannot be controlled, so it exits.
-    async fn serve(&self) -> Result<(), DaemonRunError> {
+    async fn serve_socket(&self) -> Result<(), DaemonRunError> {
         let served = server::serve(self.daemon.clone(), &self.config.socket, self.api_stop.clone()).await;
         self.shutdown.requested.cancel();
         served.map_err(|error| DaemonRunError::Api(error.to_string()))
     }
 
+    /// Serves the HTTPS API, and deletes expired uploads.
     async fn serve_https(&self) {
         let daemon = self.daemon.clone();
         let settings = self.config.port.clone();
@@ -228,8 +229,8 @@ impl RunningDaemon {
 
         // This ends the leader's work on this node, which the guests may have needed to migrate or shut down.
         self.guests_off.cancel();
-        // Meanwhile the API can still report on them.
-        close(&daemon.local, shutdown.restarting.is_cancelled()).await;
+        // The API stays up meanwhile, so it can still report on the VMs.
+        stop_vms_and_volumes(&daemon.local, shutdown.restarting.is_cancelled()).await;
         // The cluster may still need this node's vote to complete the removal.
         if matches!(result, Err(DaemonRunError::Removed { .. })) {
             node_removal::leave(&daemon.cluster).await;
@@ -238,8 +239,8 @@ impl RunningDaemon {
         result
     }
 
-    /// Counts events for the metrics.
-    async fn count_events(&self) {
+    /// Counts events for the metrics, samples the resource usage, and watches for stalls of the async runtime.
+    async fn monitor(&self) {
         let counted =
             join(metrics_collector::count_events(&self.daemon.monitoring), usage::watch(&self.daemon.monitoring));
         // A task of its own, so that it runs on the workers that it watches.
@@ -250,7 +251,7 @@ impl RunningDaemon {
 
     /// Does the leader's work whenever this node leads, sends notifications, keeps the hosts' secrets in sync, and
     /// schedules backups.
-    async fn lead(&self) {
+    async fn do_cluster_work(&self) {
         let work = join4(
             Box::pin(pollux_leader::lead(&self.daemon.leader)),
             Box::pin(notifications::run(&self.daemon.notifications)),
@@ -274,7 +275,8 @@ impl RunningDaemon {
         }
     }
 
-    /// Starts managing volumes and VMs, and cleans up after the previous daemon. Returns at shutdown.
+    /// Starts managing volumes and VMs, and cleans up after the previous daemon. Then it runs this host's background
+    /// work, such as backups, until shutdown.
     async fn manage(&self) -> Result<(), DaemonRunError> {
         // These are the journals of VM creations that earlier daemons did not finish. Any written from here on belong
         // to this daemon.
@@ -304,6 +306,7 @@ impl RunningDaemon {
     async fn start(&self) -> Result<(), DaemonRunError> {
         let Self { dir, daemon, .. } = self;
         if !daemon.cluster.is_witness() {
+            // Removes the control groups with which an earlier daemon throttled vCPUs. A witness has no guests.
             pollux_qemu::sweep_throttles();
         }
         // The file holds the first log entry of a new cluster. It stays until this daemon's start has committed, so a
@@ -344,7 +347,7 @@ impl RunningDaemon {
         let bulk = Arc::new(BandwidthBudget::new(self.config.bulk_bandwidth));
         // VMs come last: they need their volumes, and must find their kept guests instead of booting anew.
         self.start_volumes(me, boot.clone(), bulk.clone());
-        self.keep_guests(boot.clone()).await?;
+        self.adopt_kept_guests(boot.clone()).await?;
         self.start_vms(me, boot, bulk)
     }
 
@@ -372,7 +375,7 @@ impl RunningDaemon {
     }
 
     /// Adopts the guests kept by the previous daemon, and prepares to keep them for the next.
-    async fn keep_guests(&self, boot_id: String) -> Result<(), DaemonRunError> {
+    async fn adopt_kept_guests(&self, boot_id: String) -> Result<(), DaemonRunError> {
         let applied = self.daemon.cluster.consensus.watch().borrow().clone();
         let node = self.daemon.cluster.identity.node();
         let state = applied.state.clone();
@@ -435,7 +438,7 @@ impl RunningDaemon {
 }
 
 /// Stops the node's VMs, then closes their volumes.
-async fn close(local: &LocalRuntime, restarting: bool) {
+async fn stop_vms_and_volumes(local: &LocalRuntime, restarting: bool) {
     if let Some(vms) = local.vms()
         && tokio::time::timeout(Duration::from_millis(VM_SHUTDOWN_MS_MAX), vms.shutdown()).await.is_err()
     {
@@ -463,6 +466,7 @@ async fn open_daemon(
 ) -> Result<Option<(Arc<Daemon>, NodeConfigFile)>, DaemonRunError> {
     // A disaster recovery may have staged a new identity and log. They take effect before either is read.
     cluster_identity_switch::finish(dir)?;
+    // Only in test builds: files in this directory make the daemon fail at chosen points.
     failpoints::look_in(&config.dir);
     let mut node: NodeConfigFile = dir::read_json(&dir.node_file())?;
     let identity = NodeTlsIdentity::load(&dir.identity())?;
@@ -540,6 +544,7 @@ fn load_ca_key(dir: &StateDir, identity: &NodeTlsIdentity) -> Result<Option<Clus
 /// The name of the control group for the node's VMs.
 fn cgroup_name(config: &DaemonRunConfig, node: &NodeConfigFile, identity: &NodeTlsIdentity) -> String {
     config.cgroup.clone().unwrap_or_else(|| {
+        // After a disaster recovery, the group keeps the name of the original cluster.
         let cluster = node.origin.clone().unwrap_or_else(|| identity.cluster().to_string());
         format!("pollux-{}-{}", cluster.get(..8).unwrap_or(&cluster), identity.node())
     })

@@ -103,7 +103,7 @@ pub(crate) async fn keep_or_stop_guests(daemon: &Daemon, timeouts: DaemonShutdow
     if !daemon.local.hypervisor.can_keep_guests() {
         tracing::warn!("guests cannot wait for the next daemon without control groups");
         if !timeouts.stop.is_zero() {
-            shut_down_guests(daemon, vms, timeouts.stop).await;
+            migrate_or_shut_down_guests(daemon, vms, timeouts.stop).await;
             report_guests_left(&daemon.cluster, vms);
         }
         return;
@@ -139,7 +139,7 @@ async fn shut_down_host(daemon: &Daemon, vms: &VmActorRegistry, patience: Durati
     let deadline = Instant::now() + patience;
     let exit = HostExit::new(daemon.cluster.clone());
     let all_off = async {
-        shut_down_guests(daemon, vms, patience).await;
+        migrate_or_shut_down_guests(daemon, vms, patience).await;
         exit.wait_until_free().await;
         // A lockstep guest may have failed over to this node meanwhile, or have lost its secondary.
         if !vms.guests_left().is_empty() {
@@ -163,7 +163,7 @@ async fn shut_down_host(daemon: &Daemon, vms: &VmActorRegistry, patience: Durati
 
 /// Migrates protected VMs away, presses the other guests' power buttons, and waits until they are off. Takes at most
 /// `patience`, half of it for the migrations.
-async fn shut_down_guests(daemon: &Daemon, vms: &VmActorRegistry, patience: Duration) {
+async fn migrate_or_shut_down_guests(daemon: &Daemon, vms: &VmActorRegistry, patience: Duration) {
     let deadline = Instant::now() + patience;
     if tokio::time::timeout(patience / 2, evacuate(&daemon.leader)).await.is_err() {
         tracing::warn!("some protected VMs could not be migrated away in time");

@@ -71,7 +71,8 @@ impl UsageHistory {
         self.intervals.back().cloned()
     }
 
-    /// A guest that has been here for a part of the time counts for that part, as it does in the host's figure.
+    /// The mean CPU usage of the last five minutes. A guest that has been here for a part of the time counts for that
+    /// part, as it does in the host's figure.
     pub(crate) fn mean_cpu(&self) -> MeanCpuUsage {
         let mut mean = MeanCpuUsage::default();
         let count = float(self.intervals.len().min(MEAN_LEN) as u64);

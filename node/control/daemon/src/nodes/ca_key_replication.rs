@@ -129,7 +129,8 @@ pub(crate) async fn store_key(service: &CaKeyService, key: &CaKey) -> Result<(),
     Ok(())
 }
 
-/// Copies the key to another node whenever this one has the only copy. Never returns.
+/// Copies the key to another host whenever this one is the only holder that is not lost, unless rebuilds are off or
+/// healing is suspended. Never returns.
 pub(crate) async fn run(service: &CaKeyService) {
     let mut delay = CHECK_INTERVAL;
     loop {

@@ -36,6 +36,7 @@ pub async fn check(qemu: &Path, firmware: &Path) -> std::io::Result<Vec<CheckVie
     let host = QemuGuestLauncher::start(qemu.to_owned(), firmware, QemuUidRange::default(), &group, None)?;
     // `false` says that this host has no CA key, which is irrelevant here.
     let facts = host_info::gather(&host, false).await;
+    // `false` asks for the firmware without Secure Boot.
     let uefi = host.uefi(false);
     let swtpm = host.test_swtpm().await;
     host.close();

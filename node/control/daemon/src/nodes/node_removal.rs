@@ -45,7 +45,7 @@ impl NodeService {
         let state = self.cluster.current_state().await;
         let node = find_node(&state, name)?;
         self.check_ca_key_survives(&state, node).await?;
-        // The heir becomes the home of the node's stopped VMs.
+        // The node's stopped VMs need a new home. The report calls it the heir.
         let Some(new_home) = fallback_home(&state, node.id, self.cluster.identity.node()) else {
             let message = format!(
                 "{name} is the last node of the cluster that runs VMs; to dissolve the cluster, stop \
@@ -65,7 +65,7 @@ impl NodeService {
                 .map_err(|error| with_released_vms(&view, error))?;
         }
 
-        // The rest only fills in the report: the VMs that get a new home, and the volumes that lose a replica.
+        // The report names the VMs that get a new home, and the volumes that lose a replica.
         let is_inherited = |vm: &&Vm| vm.home == node.id && !view.deleted_vms.contains(&vm.spec.name);
         view.inherited = state.vms.values().filter(is_inherited).map(|vm| vm.spec.name.clone()).collect();
         let loses_replica = |volume: &&Volume| {
@@ -104,8 +104,8 @@ impl NodeService {
             .hint("copy the key to another node first: `pollux cluster share-key --with NODE`"))
     }
 
-    /// Releases all VMs of a lost node, if the operator saw the current generation of each and the `last` step would
-    /// succeed.
+    /// Releases all VMs of a lost node and, with `give_up_data`, abandons the data that only it has. Nothing is done
+    /// unless the operator saw the current generation of each VM, and the `last` step would succeed.
     async fn clear_lost_node(
         &self,
         state: &ClusterState,

@@ -69,6 +69,8 @@ async fn sample(service: &UplinkMonitor, reports: watch::Sender<UplinkReport>) {
             Ok(samples) => {
                 let now = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
                 let mut uplinks = service.tracker.lock();
+                // The other hosts' uplinks tell a missing uplink from a host-only bridge. Those that the log has as
+                // lost matter after a restart of this daemon.
                 uplinks.update(now, &samples, &peers, &last_report(&service.cluster).lost);
                 // An entry with too many bridges would be refused, and the lost ones with it.
                 let present = uplinks.present().into_iter().take(BRIDGES_MAX).collect();

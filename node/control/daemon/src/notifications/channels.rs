@@ -121,7 +121,8 @@ impl NotificationService {
         pollux_notify::deliver(&target, &message).await.map_err(SendError::Delivery)
     }
 
-    /// Moves the secret of an address into a file on this host, once all nodes understand that.
+    /// Takes the password or URL out of `target`, stores it in a file on the hosts, and returns that file's ID. The
+    /// secret stays in `target` until all nodes understand that.
     pub(super) async fn without_secret(
         &self,
         state: &ClusterState,

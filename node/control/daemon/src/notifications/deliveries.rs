@@ -66,7 +66,8 @@ pub(super) async fn record_problems(service: &NotificationService) {
     }
 }
 
-/// The state, if this node delivers the events. A witness has no secrets, so while one leads, the first host does.
+/// The state, if this node delivers the events. The leader does, but a witness has no secrets, so while one leads, the
+/// first host that is up does.
 fn state_as_sender(cluster: &ClusterHandle) -> Option<Arc<ClusterState>> {
     let state = cluster.applied();
     let mut sender = (*cluster.consensus.leader().borrow())?;
@@ -77,7 +78,8 @@ fn state_as_sender(cluster: &ClusterHandle) -> Option<Arc<ClusterState>> {
     if sender == cluster.identity.node() { Some(state) } else { None }
 }
 
-/// Serves each channel by itself, so that a slow server delays no other.
+/// Delivers the events while this node is the sender. Each channel has its own task, so that a slow server delays no
+/// other. Never returns.
 pub(super) async fn deliver(service: &NotificationService) {
     let mut served = BTreeSet::new();
     let mut running = FuturesUnordered::new();

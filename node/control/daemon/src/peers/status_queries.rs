@@ -40,7 +40,7 @@ impl StatusQuery<VmId> {
 }
 
 impl StatusQuery<VolumeId> {
-    /// A query of the writers of these volumes, unless they are down.
+    /// A query of the writers of these volumes. It skips those that are down, or whose daemon has restarted since.
     pub(crate) fn of_volumes<'a>(
         state: &ClusterState,
         volumes: impl IntoIterator<Item = &'a Volume>,
