@@ -103,6 +103,27 @@ fn guest_that_cannot_be_restored_reboots() {
 }
 
 #[test]
+fn failed_restores_do_not_delay_the_next_boot() {
+    let mut rig = restoring();
+    let restore = VmEffect::RestoreKept { generation: Generation(6) };
+    for attempt in 0..4 {
+        rig.send(VmEvent::MachineFailed("there is no bridge yet".into()));
+        rig.send(VmEvent::Discarded);
+        let fx = rig.wait(LIMITS.start_backoff_ms << attempt);
+        let fx = if fx.contains(&restore) { fx } else { rig.confirm(&fx, 2) };
+        assert_contains(&fx, &restore);
+    }
+
+    rig.send(VmEvent::KeptGuestLost("its memory is gone".into()));
+    rig.record.failed_starts = 1;
+    rig.commit(7, VmOwnershipPhase::Stopped { cause: VmStopCause::StartFailed("its memory is gone".into()) });
+    rig.send(VmEvent::Discarded);
+
+    let fx = rig.wait(A_SECOND + LIMITS.start_backoff_ms);
+    assert_eq!(rig.reply(&fx, owned(8)), [VmEffect::Launch { standby: false, generation: Generation(8) }]);
+}
+
+#[test]
 fn restored_guest_waits_for_disks_until_timeout() {
     let mut rig = restoring();
     assert!(resumes(&rig.send(VmEvent::MachineReady)));

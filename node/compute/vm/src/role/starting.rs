@@ -56,6 +56,10 @@ impl StartingRole {
             core.restore_attempts += 1;
             return core.discard_machine(fx);
         }
+        if self.machine_ready || self.failure.is_some() {
+            // The restore is over, so its delay must not hold up later boots.
+            core.restore_attempts = 0;
+        }
         if let Some(reason) = self.failure {
             return ReleasingRole::enter(self.generation, VmStopCause::StartFailed(reason));
         }
