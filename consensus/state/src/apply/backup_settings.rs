@@ -161,6 +161,7 @@ impl LogEntryApplier<'_> {
         Err(Refusal::invalid("location", format!("it is repository {} already", twin.name)))
     }
 
+    /// A repository that a job writes to can neither be removed nor become read-only.
     fn check_no_jobs(&self, repository: &BackupRepository) -> Result<(), Refusal> {
         let jobs = self.state.backups.jobs.values().filter(|job| job.settings.repository == repository.id);
         let names = list(jobs.map(|job| job.name.as_str()));

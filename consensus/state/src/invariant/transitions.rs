@@ -189,7 +189,9 @@ fn check_removed(after: &ClusterState, old: &Node, proposal: &Proposal) -> Check
 
     // The record keeps the node's key from joining again (safety rule 19).
     let kept = after.removed_nodes.get(&old.id).is_some_and(|removed| removed.key_hash == old.key_hash);
-    require(kept && after.is_removed(old.id), "a node that was removed is remembered", || old.name.clone())
+    // Records are pruned, so the ID itself must stay used up, too.
+    let is_id_retired = after.is_removed(old.id);
+    require(kept && is_id_retired, "a node that was removed is remembered", || old.name.clone())
 }
 
 /// Checks every VM that one log entry has changed, deleted or added.
