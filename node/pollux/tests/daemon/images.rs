@@ -57,4 +57,8 @@ fn a_template_passes_on_its_settings_but_not_its_identity() {
 
     let plain = cluster.json("vm create db --from golden --firmware bios --watchdog none --no-cloud-init --no-start");
     assert!(plain["firmware"].is_null() && plain["watchdog"] != "restart", "{plain}");
+
+    let small = cluster.json("vm create small --from golden --mtu 1300 --no-cloud-init --no-start");
+    assert_eq!((&small["nics"][0]["mtu"], &small["nics"][0]["vlan"]), (&1300.into(), &20.into()));
+    assert!(small["nics"][0]["mac"] != original["nics"][0]["mac"]);
 }

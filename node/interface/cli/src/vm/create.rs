@@ -12,7 +12,7 @@ use pollux_api::{
 
 use super::{
     affinity::AffinityArgs,
-    from_image::{VmFromImageArgs, suggest_name},
+    from_image::{VmFromImageArgs, mtu_without_nic, suggest_name},
     installer::IsoInstallPlan,
     setting_args::VmSettingArgs,
     spec_file, view, wait,
@@ -132,6 +132,7 @@ pub(crate) async fn run(context: &CliContext, verb: CreateVmArgs) -> Result<(), 
     let must_run = verb.wait;
     let timeout = verb.timeout;
     let dry_run = verb.dry_run;
+    let mtu = verb.settings.mtu;
     if context.client.is_remote() {
         verb.settings.refuse_relative_boot_files()?;
     }
@@ -152,7 +153,7 @@ pub(crate) async fn run(context: &CliContext, verb: CreateVmArgs) -> Result<(), 
 
     let mut clone = None;
     if let Some(image) = &medium.from {
-        let clone_request = medium.clone_request(&context.client, image, given).await?;
+        let clone_request = medium.clone_request(&context.client, image, given, mtu).await?;
         if dry_run {
             let plan = context.client.plan_vm_from_image(image, &clone_request).await?;
             return show(context.format, &plan, |plan| describe(&name, plan));
@@ -277,9 +278,9 @@ fn request(flags: CreateVmArgs, file: VmSpecFile, here: &Path) -> Result<Partial
     vm.settings = from_flags.over(vm.settings);
     if let Some(mtu) = mtu
         && vm.settings.nics.is_none()
+        && flags.first.from.is_none()
     {
-        let error = CliError::usage(format!("--mtu {mtu} needs a NIC, but the VM has none"));
-        return Err(error.hint("add one with --nic BRIDGE"));
+        return Err(mtu_without_nic(mtu));
     }
     if vm.settings.windows == Some(true) {
         vm.settings.firmware = Some(firmware_for("--windows", vm.settings.firmware)?);

@@ -11,8 +11,8 @@ use std::{
 
 use clap::Args;
 use pollux_api::{
-    ApiError, CloudInit, CreateVm, ErrorKind, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImageKind, ImportExportJobView,
-    ImportVm, NewVmImageSource, PartialVm, VmFromImage, VmView, size::size,
+    ApiError, CloudInit, CreateNic, CreateVm, ErrorKind, IMPORT_BYTES_MAX_DEFAULT, ImageFormat, ImageKind,
+    ImportExportJobView, ImportVm, NewVmImageSource, PartialVm, VmFromImage, VmView, size::size,
 };
 use pollux_cloud_init::seed::CloudInitSeed;
 use pollux_http::client::ApiClient;
@@ -23,6 +23,7 @@ use crate::{
     disk_file::PreparedDisk,
     exit::{CliError, CliExit},
     output::note,
+    polling::unless_interrupted,
     pool_selection,
     remote::upload_if_remote,
     suggest,
@@ -123,14 +124,20 @@ impl VmFromImageArgs {
         Ok(CloudInit { hostname: self.hostname.clone(), ssh_keys, user_data, addresses: self.addresses.clone() })
     }
 
-    /// The request for a VM from an image of the cluster.
+    /// The request for a VM from an image of the cluster. `mtu` applies to the NICs that it inherits.
     pub(super) async fn clone_request(
         &self,
         client: &ApiClient,
         image: &str,
         mut vm: PartialVm,
+        mtu: Option<u32>,
     ) -> Result<VmFromImage, CliError> {
         let image = client.image(image).await?;
+        if let Some(mtu) = mtu
+            && vm.settings.nics.is_none()
+        {
+            vm.settings.nics = Some(inherited_nics(image.template.as_ref(), mtu)?);
+        }
         vm.adapt_to_older_daemons(&image);
         let is_cloud_image = image.kind == ImageKind::Disk && !self.no_cloud_init;
         let settings = self.cloud_init(is_cloud_image.then_some(Path::new(&image.name)))?;
@@ -138,6 +145,25 @@ impl VmFromImageArgs {
         let pools = pool_selection::select_named_pools(client, &self.pools).await?;
         Ok(VmFromImage { vm, disk_bytes: self.disk_size, pools, cloud_init: is_wanted.then_some(settings) })
     }
+}
+
+/// The NICs of `template` with another MTU. A request has no MTU of its own, so it must repeat them.
+fn inherited_nics(template: Option<&CreateVm>, mtu: u32) -> Result<Vec<CreateNic>, CliError> {
+    let mut nics = template.map(|template| template.nics.clone()).unwrap_or_default();
+    let Some(first) = nics.first() else { return Err(mtu_without_nic(mtu)) };
+    // The daemon gives the model of the first NIC to each requested NIC that names none.
+    let needs_models = first.model.is_some();
+    for nic in &mut nics {
+        nic.mtu = Some(mtu);
+        if needs_models {
+            nic.model.get_or_insert_default();
+        }
+    }
+    Ok(nics)
+}
+
+pub(super) fn mtu_without_nic(mtu: u32) -> CliError {
+    CliError::usage(format!("--mtu {mtu} needs a NIC, but the VM has none")).hint("add one with --nic BRIDGE")
 }
 
 fn write_temp_file(bytes: &[u8]) -> std::io::Result<tempfile::NamedTempFile> {
@@ -156,27 +182,39 @@ impl VmFromImagePlan {
             self.image.pools = pool_selection::select_pools(client, &self.image.pools).await?;
         }
 
-        let seed = self.seed.as_deref().map(write_temp_file).transpose().map_err(|error| {
-            CliError::new(CliExit::Internal, format!("cannot write the disk for cloud-init: {error}"))
-        })?;
         let file = Box::pin(PreparedDisk::prepare(client, self.image.path, self.image.format)).await?;
         let image = NewVmImageSource { streamed_bytes: file.streamed_bytes(), path: file.path, ..self.image };
-        let mut request = ImportVm { vm, image, seed: None };
-        if let Some(seed) = &seed {
-            request.seed = Some(upload_if_remote(client, absolute(seed.path())?).await?);
-        }
-
-        let transfer = match client.import_vm(&request).await {
-            Ok(transfer) => transfer,
-            Err(error) => return Err(suggest_name(client, &request.vm, &request.image.pools, error).await),
+        let starting = start_import(client, ImportVm { vm, image, seed: None }, self.seed.as_deref());
+        let interrupted = || {
+            CliError::new(CliExit::Interrupted, format!("interrupted; the creation of VM {name} may have begun"))
+                .hint("see `pollux vm list`; if it fails, nothing is left of the VM")
         };
-        // The daemon has opened it.
-        drop(seed);
+        // By default, Ctrl-C would end the process before it deletes the file with the user's data.
+        let transfer = unless_interrupted(Box::pin(starting), interrupted).await?;
         if file.streamed.is_none() {
             return wait_for_creation(client, &name, transfer).await;
         }
         Box::pin(send_and_follow(client, transfer, &[file.streamed])).await?;
         Ok(client.vm(&name).await?)
+    }
+}
+
+/// Sends the request with the cloud-init disk `seed`, which is in a temporary file until the daemon has opened it.
+async fn start_import(
+    client: &ApiClient,
+    mut request: ImportVm,
+    seed: Option<&[u8]>,
+) -> Result<ImportExportJobView, CliError> {
+    let seed_file = seed
+        .map(write_temp_file)
+        .transpose()
+        .map_err(|error| CliError::new(CliExit::Internal, format!("cannot write the disk for cloud-init: {error}")))?;
+    if let Some(file) = &seed_file {
+        request.seed = Some(upload_if_remote(client, absolute(file.path())?).await?);
+    }
+    match client.import_vm(&request).await {
+        Ok(transfer) => Ok(transfer),
+        Err(error) => Err(suggest_name(client, &request.vm, &request.image.pools, error).await),
     }
 }
 

@@ -56,7 +56,7 @@ pub(super) struct VmSettingArgs {
     /// MTU in bytes for NICs that do not set one in `--nic`; every node's bridges must support it [default for a new
     /// VM: 1500].
     #[arg(long, value_name = "BYTES", value_parser = mtu)]
-    mtu: Option<u32>,
+    pub(super) mtu: Option<u32>,
     /// A volume, as the guest's next disk; repeatable. Replaces all volumes of the VM or its file.
     #[arg(long = "volume", value_name = "NAME")]
     volumes: Vec<String>,
