@@ -1,7 +1,7 @@
 //! `pollux image`: cloud images, ISOs and templates.
 
 use clap::{ArgGroup, Args, Subcommand};
-use pollux_api::{AddImage, ImageKind, ImageView};
+use pollux_api::{AddImage, CreateVm, DiskBus, Firmware, GuestWatchdogAction, ImageKind, ImageView};
 use pollux_display::vm::describe_nic_request;
 use pollux_http::client::ApiClient;
 use pollux_provision::ImageSource;
@@ -12,7 +12,7 @@ use crate::{
     exit::CliError,
     output::{age, bytes, list, mib, note, now_ms, printable, show, table},
     pool_selection::select_named_pools,
-    vm::{FirmwareKind, needs_uefi, note_dropped_settings},
+    vm::{FirmwareKind, describe_firmware, needs_uefi, note_dropped_settings},
     volume::send_and_follow,
 };
 
@@ -205,13 +205,10 @@ fn details(image: &ImageView) -> String {
         ("volumes", image.volumes.join(", ")),
         ("pools", image.pools.join(", ")),
     ];
-    if image.uefi {
-        let uefi = if image.secure_boot { "UEFI with Secure Boot" } else { "UEFI" };
-        rows.push(("firmware", uefi.to_owned()));
-    }
     if let Some(vm) = &image.template {
-        rows.extend([("memory", mib(vm.memory_mib())), ("vcpus", vm.vcpus().to_string())]);
-        rows.extend(vm.nics.iter().map(|nic| ("nic", describe_nic_request(nic))));
+        rows.extend(template_rows(vm));
+    } else if image.uefi {
+        rows.push(("firmware", describe_firmware(true, image.secure_boot).to_owned()));
     }
     if !image.managed_by.is_empty() {
         rows.push(("managed by", image.managed_by.clone()));
@@ -220,4 +217,24 @@ fn details(image: &ImageView) -> String {
         rows.push(("notes", image.notes.clone()));
     }
     list(rows)
+}
+
+fn template_rows(vm: &CreateVm) -> Vec<(&'static str, String)> {
+    let mut rows = vec![
+        ("firmware", describe_firmware(vm.firmware() == Firmware::Uefi, vm.has_secure_boot()).to_owned()),
+        ("memory", mib(vm.memory_mib())),
+        ("vcpus", vm.vcpus().to_string()),
+    ];
+    for (position, volume) in vm.volumes.iter().enumerate() {
+        let bus = match vm.bus(position) {
+            DiskBus::Virtio => "virtio",
+            DiskBus::Sata => "SATA",
+        };
+        rows.push(("disk", format!("{volume}, {bus}")));
+    }
+    rows.extend(vm.nics.iter().map(|nic| ("nic", describe_nic_request(nic))));
+    if vm.watchdog == GuestWatchdogAction::Restart {
+        rows.push(("watchdog", "restart".to_owned()));
+    }
+    rows
 }

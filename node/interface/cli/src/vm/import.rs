@@ -284,7 +284,7 @@ pub(crate) async fn needs_uefi(disk: &OpenDisk, windows: bool) -> Result<bool, C
     Ok(sectors.needs_uefi(windows))
 }
 
-fn firmware(uefi: bool, secure_boot: bool) -> &'static str {
+pub(crate) fn describe_firmware(uefi: bool, secure_boot: bool) -> &'static str {
     match (uefi, secure_boot) {
         (false, _) => "BIOS",
         (true, false) => "UEFI",
@@ -297,7 +297,7 @@ fn summary(ImportMachine { vm, uuid, .. }: &ImportMachine, devices: Vec<(&'stati
         ("name", vm.name.clone()),
         ("vcpus", vm.vcpus().to_string()),
         ("memory", mib(vm.memory_mib())),
-        ("firmware", firmware(vm.firmware() == Firmware::Uefi, vm.has_secure_boot()).to_owned()),
+        ("firmware", describe_firmware(vm.firmware() == Firmware::Uefi, vm.has_secure_boot()).to_owned()),
     ];
     if vm.windows {
         rows.push(("guest", "Windows".to_owned()));
@@ -310,7 +310,15 @@ fn summary(ImportMachine { vm, uuid, .. }: &ImportMachine, devices: Vec<(&'stati
 
 /// Names the settings of an OVA or another description that `vm create --image` does not give to `vm`.
 pub(super) async fn note_ignored_settings(path: &str, vm: &CreateVm) {
-    let is_ova = path.to_ascii_lowercase().ends_with(".ova");
+    let lowercase = path.to_ascii_lowercase();
+    // Its description cannot be read without unpacking the archive.
+    if [".ova.gz", ".ova.xz", ".ova.zst", ".ova.bz2"].iter().any(|suffix| lowercase.ends_with(suffix)) {
+        note(
+            "--image takes only the disk, and ignores the OVA's settings, such as UEFI. `pollux vm import` keeps them.",
+        );
+        return;
+    }
+    let is_ova = lowercase.ends_with(".ova");
     if !is_ova && !needs_other_files(Path::new(path)) {
         return;
     }
@@ -320,8 +328,8 @@ pub(super) async fn note_ignored_settings(path: &str, vm: &CreateVm) {
     };
 
     let mut ignored = Vec::new();
-    let described = firmware(ova.uefi, ova.secure_boot);
-    if described != firmware(vm.firmware() == Firmware::Uefi, vm.has_secure_boot()) {
+    let described = describe_firmware(ova.uefi, ova.secure_boot);
+    if described != describe_firmware(vm.firmware() == Firmware::Uefi, vm.has_secure_boot()) {
         ignored.push(described.to_owned());
     }
     if let Some(vcpus) = ova.vcpus

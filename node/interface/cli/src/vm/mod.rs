@@ -36,7 +36,7 @@ pub(super) mod wait;
 mod why;
 
 pub(crate) use self::{
-    import::{needs_uefi, note_dropped_settings},
+    import::{describe_firmware, needs_uefi, note_dropped_settings},
     setting_args::{FirmwareKind, VmPriorityArg},
 };
 

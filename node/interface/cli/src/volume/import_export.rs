@@ -267,7 +267,7 @@ impl VolumeJobProgressView for ImportExportJobView {
         };
         let done = match self.read_bytes {
             0 => String::new(),
-            read => format!("  {} of about {} read", bytes(read), bytes(self.total_bytes)),
+            read => format!("  {} of about {} read", bytes(read), bytes(self.total_bytes.max(read))),
         };
         format!("{from} -> {to}: {}{done}", self.phase)
     }
