@@ -3,11 +3,12 @@
 //! A raw disk has no header, so it is accepted only if it has a partition table, a boot sector or a file system.
 //! Anything else, such as a downloaded error page, gets a specific refusal.
 
-use std::io;
+use std::{io, ops::RangeInclusive, path::Path};
 
 use crate::{
     file_slice::{FileSlice, ImageReadError},
-    header::{DiskImageFormat, HEAD_BYTES, ImageRefusal, SECTOR, be32, be64, le64},
+    foreign_text::has_any_extension,
+    header::{DiskImageFormat, HEAD_BYTES, ImageRefusal, SECTOR, be32, be64, le32, le64},
     vmdk_descriptor,
 };
 
@@ -31,6 +32,8 @@ const COMPRESSIONS: [(&[u8], &str, &str); 4] = [
     (b"\x28\xb5\x2f\xfd", "zstd", "zstd"),
     (b"BZh", "bzip2", "bzip2"),
 ];
+/// The magic numbers of zstd's skippable frames (RFC 8878, 3.1.2). The files of `pzstd` begin with one.
+const ZSTD_SKIPPABLE_FRAMES: RangeInclusive<u32> = 0x184d_2a50..=0x184d_2a5f;
 
 /// Unsupported file types: magic bytes, name and advice. Users can still declare one as raw. A compressed file
 /// gets here only where it is not unpacked, as a backing file for example.
@@ -105,6 +108,9 @@ pub(crate) fn is_tar(head: &[u8]) -> bool {
 
 /// The program that unpacks a file that begins with `head`, and its package; `None` if the file is not compressed.
 pub(crate) fn decompressor(head: &[u8]) -> Option<(&'static str, &'static str)> {
+    if le32(head, 0).is_some_and(|magic| ZSTD_SKIPPABLE_FRAMES.contains(&magic)) {
+        return Some(("zstd", "zstd"));
+    }
     let (_, program, package) = COMPRESSIONS.into_iter().find(|(magic, ..)| head.starts_with(magic))?;
     Some((program, package))
 }
@@ -245,6 +251,19 @@ fn strip_vhd_footer(file: &FileSlice) -> Result<Option<FileSlice>, ImageReadErro
         return Err(ImageRefusal::TruncatedDisk { bytes: file.bytes, disk: size }.into());
     }
     Ok(file.slice(0, size))
+}
+
+/// Refuses a raw disk without a VHD's footer if it is called `.vhd`, or for example `.vhd.gz`. A VHD of fixed size that
+/// has lost its end differs from a raw disk only by its name.
+pub(crate) fn refuse_vhd_name(name: &Path) -> Result<(), ImageRefusal> {
+    let is_packed = has_any_extension(name, &["gz", "xz", "zst", "bz2"]);
+    let unpacked_name = if is_packed { Path::new(name.file_stem().unwrap_or_default()) } else { name };
+    if has_any_extension(unpacked_name, &["vhd"]) {
+        let what = "a VHD whose end is missing";
+        let advice = "copy or download it again; if it is a raw disk, change .vhd in its name to .raw";
+        return Err(ImageRefusal::Unsupported { what, advice });
+    }
+    Ok(())
 }
 
 /// Size of the disk that a GUID partition table was made for, in bytes: its second copy is in the last sector.

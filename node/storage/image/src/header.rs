@@ -105,7 +105,7 @@ pub enum ImageRefusal {
         name: String,
     },
     /// The content of a compressed file is refused.
-    #[error("it is compressed, and has to be unpacked first; as for its content, {reason}")]
+    #[error("it is compressed, and has to be unpacked by hand first; as for the unpacked file, {reason}")]
     Unpacked {
         /// The refusal of the content.
         reason: Box<ImageRefusal>,

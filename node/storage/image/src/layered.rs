@@ -219,8 +219,19 @@ impl LayeredImage {
     /// Asks `qemu-img` for the size and the parent of a layer in one file.
     async fn inspect(&self, layer: &mut Layer) -> Result<(), ImageConvertError> {
         let output = BlockNodes::new(std::slice::from_ref(layer)).await?.inspect(&self.tool).await;
-        let output = output.map_err(|error| self.classify(&layer.file.path, error))?;
         let refuse = |refusal| ImportSourceError::at(&layer.file.path, refusal);
+        let output = match output.map_err(|error| self.classify(&layer.file.path, error)) {
+            Ok(output) => output,
+            Err(ImageConvertError::Tool(QemuImgError::Failed { status, stderr })) if status.code() == Some(1) => {
+                // The programs of the sandbox fail with this status, too.
+                if !Box::pin(self.tool.can_run()).await {
+                    return Err(QemuImgError::Failed { status, stderr }.into());
+                }
+                let message = format!("qemu-img cannot open it as {}", layer.driver);
+                return Err(refuse(ImageRefusal::Unreadable { message }).into());
+            }
+            Err(error) => return Err(error),
+        };
         let info: QemuImgInfo = serde_json::from_slice(&output)
             .map_err(|error| refuse(ImageRefusal::Unreadable { message: error.to_string() }))?;
         if info.encrypted {

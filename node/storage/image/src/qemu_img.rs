@@ -152,6 +152,12 @@ impl QemuImg {
         self.run(QemuImgLimits::INSPECT, args, input, Stdio::piped()).await?.into_output()
     }
 
+    /// True if it starts in its sandbox.
+    pub(crate) async fn can_run(&self) -> bool {
+        let input = QemuImgInput { first: Stdio::null(), others: Vec::new() };
+        self.inspect(&["--version"], input).await.is_ok()
+    }
+
     pub(crate) async fn run(
         &self,
         limits: QemuImgLimits,

@@ -47,6 +47,8 @@ pub struct SourceImage {
 pub(crate) struct FoundDisk {
     pub(crate) data: FileSlice,
     content: Content,
+    /// True if it was detected as a raw disk, and has no footer of a VHD.
+    lacks_footer: bool,
     archive: Option<ArchivedDisk>,
 }
 
@@ -81,7 +83,7 @@ impl FoundDisk {
         if format != DiskImageFormat::Raw {
             refuse_references(&head)?;
         }
-        Ok(Self { data, content: Content::Parsed(header), archive: None })
+        Ok(Self { data, content: Content::Parsed(header), lacks_footer: false, archive: None })
     }
 
     /// The disk in a file of unknown content.
@@ -100,8 +102,8 @@ impl FoundDisk {
     fn in_archive(data: FileSlice, archive: ArchivedDisk) -> Result<Self, ImageReadError> {
         let head = data.head(HEAD_BYTES)?;
         let name = archive.file.name.clone();
-        let detected = detect::recognise(&data, &head)
-            .map_err(|error| wrap_refusal(error, |reason| ImageRefusal::ArchivedDisk { name, reason }))?;
+        let in_archive = |reason| ImageRefusal::ArchivedDisk { name, reason: Box::new(reason) };
+        let detected = detect::recognise(&data, &head).map_err(|error| wrap_refusal(error, in_archive))?;
         Self::new(data, &head, detected, Some(archive))
     }
 
@@ -111,6 +113,8 @@ impl FoundDisk {
         detected: DetectedImage,
         archive: Option<ArchivedDisk>,
     ) -> Result<Self, ImageReadError> {
+        let lacks_footer =
+            matches!(&detected, DetectedImage::Parsed(DiskImageFormat::Raw, disk) if disk.bytes == file.bytes);
         let (data, content) = match detected {
             DetectedImage::Compressed => (file, Content::Compressed),
             DetectedImage::Parsed(format, image) if references(head).is_empty() => {
@@ -119,7 +123,7 @@ impl FoundDisk {
             }
             DetectedImage::Parsed(..) | DetectedImage::Other => (file, Content::Unparsed),
         };
-        Ok(Self { data, content, archive })
+        Ok(Self { data, content, lacks_footer, archive })
     }
 
     pub(crate) fn header(&self) -> Option<ImageHeader> {
@@ -175,7 +179,18 @@ impl SourceImage {
     ) -> Result<Self, ImportSourceError> {
         let opened = ImportSourceFile::open(path)?;
         let disk = find_disk(opened.full_slice()).map_err(|error| opened.source_error(error))?;
-        Ok(Self { opened, disk })
+        let image = Self { opened, disk };
+        image.check_name()?;
+        Ok(image)
+    }
+
+    /// Refuses a truncated VHD, which passes for a raw disk but for its name.
+    fn check_name(&self) -> Result<(), ImportSourceError> {
+        if !self.disk.lacks_footer {
+            return Ok(());
+        }
+        let path = self.disk_path();
+        detect::refuse_vhd_name(&path).map_err(|refusal| ImportSourceError::at(&path, refusal))
     }
 
     /// True if it has to be [unpacked](Self::unpack) before it can be inspected.
@@ -206,9 +221,9 @@ impl SourceImage {
                 Some(archive) => FoundDisk::in_archive(unpacked, archive),
                 None => FoundDisk::detect(unpacked),
             };
-            // Advice such as `--format raw` holds for the content, and not for the compressed file.
-            let found = found.map_err(|error| wrap_refusal(error, |reason| ImageRefusal::Unpacked { reason }));
+            let found = found.map_err(|error| wrap_refusal(error, refusal_of_compressed));
             self.disk = found.map_err(|error| self.opened.source_error(error))?;
+            self.check_name()?;
         }
         Ok(self)
     }
@@ -276,9 +291,32 @@ fn refuse_references(head: &[u8]) -> Result<(), ImageRefusal> {
     }
 }
 
-fn wrap_refusal(error: ImageReadError, wrap: impl FnOnce(Box<ImageRefusal>) -> ImageRefusal) -> ImageReadError {
+/// The refusal of a compressed file whose content is refused for `reason`. The advice for the content would fail on the
+/// file: `--format raw` takes it without unpacking, and the command finds no names of other files in it.
+fn refusal_of_compressed(reason: ImageRefusal) -> ImageRefusal {
+    const UNPACK_ALL: &str = "unpack it by hand next to its other files; then import the unpacked file with `pollux \
+                              volume import`, or pack them all into one archive (`tar -cf DISK.tar FILE...`)";
+    if reason == ImageRefusal::NoSignature {
+        let what = "compressed, and its content has no partition table, boot sector or file system";
+        let advice =
+            "if that really is a raw disk, unpack it by hand first, and import the unpacked file with `--format raw`";
+        return ImageRefusal::Unsupported { what, advice };
+    }
+    if reason == ImageRefusal::BackingFile {
+        return ImageRefusal::Unsupported { what: "compressed, and it depends on a backing file", advice: UNPACK_ALL };
+    }
+    if reason == ImageRefusal::SeparateExtents {
+        return ImageRefusal::Unsupported {
+            what: "a compressed VMDK whose data is in other files",
+            advice: UNPACK_ALL,
+        };
+    }
+    ImageRefusal::Unpacked { reason: Box::new(reason) }
+}
+
+fn wrap_refusal(error: ImageReadError, wrap: impl FnOnce(ImageRefusal) -> ImageRefusal) -> ImageReadError {
     match error {
-        ImageReadError::Refused(reason) => wrap(Box::new(reason)).into(),
+        ImageReadError::Refused(reason) => wrap(reason).into(),
         ImageReadError::Read(_) => error,
     }
 }

@@ -112,6 +112,22 @@ fn a_vhd_of_fixed_size_gives_its_disk_without_the_footer() {
     assert_eq!(fixture.refused("short.vhd"), ImageRefusal::TruncatedDisk { bytes: (1 << 20) + 512, disk: SIZE });
 }
 
+#[test]
+fn a_vhd_without_its_end_is_refused_unless_it_is_declared_raw() {
+    let fixture = with_raw_disk();
+    fixture.run("qemu-img convert -O vpc -o subformat=fixed,force_size=on disk.raw whole.vhd");
+    fixture.write("cut.vhd", &fs::read(fixture.path("whole.vhd")).unwrap()[..2 << 20]);
+    fixture.run("gzip -1 -k cut.vhd whole.vhd");
+    fixture.run("tar -cf cut.tar cut.vhd");
+
+    for name in ["cut.vhd", "cut.vhd.gz", "cut.tar"] {
+        let refused = refusal(fixture.unpack(name, u64::MAX).expect_err(name)).to_string();
+        assert!(refused.contains("a VHD whose end is missing"), "{name}: {refused}");
+    }
+    assert_eq!(fixture.unpack("whole.vhd.gz", u64::MAX).unwrap().header(), Some(RAW));
+    assert_eq!(SourceImage::open(&fixture.path("cut.vhd"), Some(DiskImageFormat::Raw)).unwrap().bytes(), 2 << 20);
+}
+
 /// An appliance as VMware exports it, with a manifest.
 fn appliance(fixture: &ImageFixture) {
     fixture.run("qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw disk-1.vmdk");

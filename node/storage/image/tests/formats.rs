@@ -14,7 +14,7 @@ use crate::{
 const SIZE: u32 = 8 << 20;
 
 /// Each script makes the file `image` from `../disk.raw`. `to FORMAT [OPTION...] FILE` converts that disk.
-const IMAGES: [&str; 18] = [
+const IMAGES: [&str; 19] = [
     "to vhdx image",
     "to vpc -o force_size image",
     "to vdi image",
@@ -24,6 +24,7 @@ const IMAGES: [&str; 18] = [
     "gzip -1 < ../disk.raw > image",
     "to qcow2 a; xz -0 < a > image",
     "to vdi a; zstd < a > image",
+    r"to vdi a; printf '\x50\x2a\x4d\x18\x04\x00\x00\x00skip' > image; zstd < a >> image",
     "to vmdk a; bzip2 < a > image",
     "to vhdx a; tar -cf image a",
     "to qcow2 a; echo text > README; tar -czf image README a",
@@ -88,6 +89,22 @@ async fn no_name_leads_out_of_an_archive_or_a_compressed_file() {
         ("to qcow2 -o data_file=data a; tar -cf image a".to_owned(), "its content is in other files"),
     ] {
         let refused = refusal(fixture.check_image_of(&script).await.expect_err(&script)).to_string();
+        assert!(refused.contains(expected), "{script}: {refused}");
+    }
+}
+
+#[tokio::test]
+async fn refusals_of_compressed_and_truncated_files_give_advice_that_works() {
+    let fixture = with_raw_disk();
+    let overlay = "qemu-img create -f qcow2 -F raw -b ../disk.raw a; gzip < a > image";
+    let descriptor = "to vmdk -o subformat=monolithicFlat a.vmdk; gzip < a.vmdk > image";
+    for (script, expected) in [
+        ("head -c 4096 /dev/zero | gzip > image", "by hand first, and import the unpacked file with `--format raw`"),
+        (overlay, "unpack it by hand next to its other files"),
+        (descriptor, "unpack it by hand next to its other files"),
+        ("to vhdx image; truncate --size=9M image", "it is damaged or incomplete"),
+    ] {
+        let refused = refusal(fixture.check_image_of(script).await.expect_err(script)).to_string();
         assert!(refused.contains(expected), "{script}: {refused}");
     }
 }

@@ -223,10 +223,8 @@ fn parsed_file(mut file: NamedFile, mut head: Vec<u8>, failure: &ReadFailure) ->
     file.data = image;
     // Only its footer tells a VHD of fixed size from a raw disk.
     let lacks_footer = format == DiskImageFormat::Raw && file.data.bytes == file_bytes;
-    if lacks_footer && has_any_extension(&file.path, &["vhd"]) {
-        let what = "a VHD whose end is missing";
-        let advice = "copy or download it again; if it is a raw disk, rename it to .raw";
-        return Err(ImageRefusal::Unsupported { what, advice }.into());
+    if lacks_footer {
+        detect::refuse_vhd_name(&file.path)?;
     }
 
     let has_internal_snapshots = format == DiskImageFormat::Qcow2 && be32(&head, QCOW2_SNAPSHOT_COUNT) > Some(0);
