@@ -45,9 +45,10 @@ impl LogEntryApplier<'_> {
     pub(super) fn check_serial_free(&self, spec: &VmSpec, volume: &Volume, serial: &str) -> Result<(), Refusal> {
         let mut disks = spec.data_disks().filter_map(|disk| self.state.volumes.get(&disk.volume));
         let Some(other) = disks.find(|other| other.id != volume.id && other.serial() == serial) else { return Ok(()) };
+        // The serial is not quoted: a default one looks like an ID, which users are shown as a volume's name.
         let reason = format!(
-            "it would share the serial number {serial} with volume {} in VM {}; change one of them: `pollux volume \
-             set NAME --serial SERIAL`",
+            "it would share the serial number of volume {} in VM {}; change one of them: `pollux volume set \
+             NAME --serial SERIAL`",
             other.name, spec.name
         );
         Err(Refusal::wrong_volume_state(volume, reason))

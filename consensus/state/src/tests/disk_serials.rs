@@ -21,7 +21,7 @@ fn two_disks_of_a_vm_never_share_a_serial_number() {
         ..VmSpecChange::default()
     };
     for command in [attach.clone(), VmCommand::ChangeVm { vm: WEB, change }.into()] {
-        cluster.refuse_with(N1, command, "share the serial number volume-1");
+        cluster.refuse_with(N1, command, "share the serial number of volume");
     }
 
     cluster.accept(N1, set(DATA, "WD_1.a"));
