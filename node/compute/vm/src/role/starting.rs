@@ -48,17 +48,19 @@ impl StartingRole {
 
     /// Lets the guest run once its machine is ready, unless the start has failed or is no longer wanted.
     pub(crate) fn step(self, core: &mut VmCore, fx: &mut Effects) -> RoleTransition {
+        let will_retry = self.can_retry && core.restore_attempts < RESTORE_ATTEMPTS_MAX;
+        if !will_retry && (self.machine_ready || self.failure.is_some()) {
+            // The restore is over, so its delay must not hold up later boots.
+            core.restore_attempts = 0;
+        }
+
         // The VM was deleted or has changed owner while its machine was being created.
         let Some(record) = core.record_if_owned(self.generation) else { return core.discard_machine(fx) };
-        if self.can_retry && core.restore_attempts < RESTORE_ATTEMPTS_MAX {
+        if will_retry {
             // Restoring the kept guest failed. Some resource may not be available yet, if more than this daemon has
             // restarted. Only the machine is discarded: the idle role tries again after a delay.
             core.restore_attempts += 1;
             return core.discard_machine(fx);
-        }
-        if self.machine_ready || self.failure.is_some() {
-            // The restore is over, so its delay must not hold up later boots.
-            core.restore_attempts = 0;
         }
         if let Some(reason) = self.failure {
             return ReleasingRole::enter(self.generation, VmStopCause::StartFailed(reason));
