@@ -426,31 +426,56 @@ fn a_file_that_may_be_a_raw_disk_cannot_name_other_files() {
     damaged.failed(2, &["web-disk1-flat.vmdk in it is damaged"]);
 }
 
+/// A shell command that converts the file `raw` to the file `$disk`.
+fn convert(options: &str) -> String {
+    format!("qemu-img convert -f raw {options} raw $disk")
+}
+
 #[test]
 #[ignore = "slow: deploy/test --all"]
-fn disks_in_the_formats_of_qemu_img_are_read() {
-    let cluster = TestCluster::with_pool();
-    let mut content = disk_content(1);
-    content.resize(8 << 20, 0);
-    fs::write(cluster.dir().join("raw"), &content).unwrap();
-    let convert = |options: &str| format!("qemu-img convert -f raw {options} raw $disk");
+fn disks_in_the_formats_of_qemu_are_read() {
+    let scripts = ["qcow2 -c", "qcow", "qed"].map(|format| convert(&format!("-O {format}")));
+    assert_read_by_each_import(&scripts, DiskFiles::One);
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn disks_in_the_formats_of_other_hypervisors_are_read() {
+    let formats = ["vdi", "vhdx", "vpc -o force_size", "parallels", "vmdk"];
+    let scripts = formats.map(|format| convert(&format!("-O {format}")));
+    assert_read_by_each_import(&scripts, DiskFiles::One);
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn compressed_disks_are_read() {
+    let compress = |program| convert("-O qcow2") + &format!("; {program} < $disk > packed; mv packed $disk");
+    assert_read_by_each_import(&["gzip", "xz -0", "zstd", "bzip2"].map(compress), DiskFiles::One);
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn disks_of_several_files_are_read() {
     let mut scripts = Vec::new();
-    for format in ["qcow2 -c", "qcow", "qed", "vdi", "vhdx", "vpc -o force_size", "parallels", "vmdk"] {
-        scripts.push((convert(&format!("-O {format}")), DiskFiles::One));
-    }
     for subformat in ["monolithicFlat", "twoGbMaxExtentSparse", "twoGbMaxExtentFlat"] {
-        scripts.push((convert(&format!("-O vmdk -o subformat={subformat}")), DiskFiles::Several));
-    }
-    for program in ["gzip", "xz -0", "zstd", "bzip2"] {
-        scripts.push((convert("-O qcow2") + &format!("; {program} < $disk > packed; mv packed $disk"), DiskFiles::One));
+        scripts.push(convert(&format!("-O vmdk -o subformat={subformat}")));
     }
     for format in ["qcow2", "vmdk"] {
         let base = format!("qemu-img convert -f raw -O {format} raw base.{format}");
         let overlay = format!("qemu-img create -q -f {format} -F {format} -b base.{format} $disk");
-        scripts.push((format!("{base}; {overlay}"), DiskFiles::Several));
+        scripts.push(format!("{base}; {overlay}"));
     }
+    assert_read_by_each_import(&scripts, DiskFiles::Several);
+}
 
-    for (number, (script, files)) in scripts.into_iter().enumerate() {
+/// Runs each of the `scripts`, which make `$disk` from the file `raw`, and imports that disk in every way.
+fn assert_read_by_each_import(scripts: &[String], files: DiskFiles) {
+    let cluster = TestCluster::with_pool();
+    let mut content = disk_content(1);
+    content.resize(8 << 20, 0);
+    fs::write(cluster.dir().join("raw"), &content).unwrap();
+
+    for (number, script) in scripts.iter().enumerate() {
         let name = format!("d{number}");
         // Only the extension of its format lets a file name others.
         let extension = match files {
