@@ -11,6 +11,7 @@ use pollux_state::{
     AppliedEntry, AppliedState, ApplySafetyChecks, Command, Proposal,
     failure_detector::RaftLogHealth,
     id::{Incarnation, NodeId},
+    whole_ms,
 };
 use pollux_wire::limits;
 use tokio::{
@@ -465,16 +466,15 @@ impl Consensus {
 }
 
 pub(crate) fn openraft_config(config: &ConsensusConfig) -> Result<openraft::Config, ConsensusStartError> {
-    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let ConsensusConfig { timing, retention, .. } = config;
     let raft = openraft::Config {
         cluster_name: "pollux".to_owned(),
         // `leader_tracking::heartbeat_sender` sends them.
         enable_heartbeat: false,
-        heartbeat_interval: millis(timing.rpc_timeout()),
-        election_timeout_min: millis(timing.election_min),
-        election_timeout_max: millis(timing.election_max),
-        install_snapshot_timeout: millis(SNAPSHOT_CHUNK_TIMEOUT),
+        heartbeat_interval: whole_ms(timing.rpc_timeout()),
+        election_timeout_min: whole_ms(timing.election_min),
+        election_timeout_max: whole_ms(timing.election_max),
+        install_snapshot_timeout: whole_ms(SNAPSHOT_CHUNK_TIMEOUT),
         max_payload_entries: limits::ENTRIES_PER_APPEND_MAX as u64,
         replication_lag_threshold: retention.snapshot_after,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(retention.snapshot_after),

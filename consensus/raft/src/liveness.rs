@@ -16,6 +16,7 @@ use parking_lot::{Mutex, MutexGuard};
 use pollux_state::{
     failure_detector::{FailureDetector, NodeHealth, RaftLogHealth},
     id::{Incarnation, NodeId},
+    whole_ms,
 };
 use pollux_wire::rpc_error_codes::RemoteError;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
@@ -86,7 +87,7 @@ impl HeartbeatTracker {
     fn lock_and_tick(&self) -> (MutexGuard<'_, HeartbeatTrackerState>, u64) {
         let mut received = self.received.lock();
         let now = Instant::now();
-        let passed_ms = u64::try_from(now.duration_since(received.checked_at).as_millis()).unwrap_or(u64::MAX);
+        let passed_ms = whole_ms(now.duration_since(received.checked_at));
         if passed_ms < self.stall_threshold_ms {
             // Fractions of a millisecond are left for the next reading.
             received.checked_at += Duration::from_millis(passed_ms);

@@ -14,6 +14,7 @@ use openraft::ServerState;
 use pollux_state::{
     AppliedEntry, ApplyOutcome, Command, Proposal, Refusal,
     id::{NodeId, OpId},
+    whole_ms,
 };
 use tokio::{
     sync::{OwnedMutexGuard, oneshot},
@@ -304,7 +305,7 @@ impl Consensus {
         let wait = wait.saturating_sub(started.elapsed());
 
         // A tenth of the time is reserved for the network.
-        let wait_ms = u64::try_from((wait * 9 / 10).as_millis()).unwrap_or(u64::MAX);
+        let wait_ms = whole_ms(wait * 9 / 10);
         let request =
             ProposeRequest { proposal: attempt.proposal, wait_ms, lost, absent_until: Some(attempt.absent_until) };
         let reply = self.peers().call::<Propose>(leader, self.known_address(leader), &request, wait);

@@ -1,7 +1,7 @@
 //! This node's consensus status, for display and metrics. Never use it for ownership decisions.
 
 use openraft::ServerState;
-use pollux_state::id::NodeId;
+use pollux_state::{id::NodeId, whole_ms};
 use serde::Serialize;
 
 use crate::{consensus::Consensus, election_stats::ElectionStats};
@@ -81,9 +81,7 @@ impl Consensus {
             snapshot: metrics.snapshot.map(|id| id.index),
             purged: metrics.purged.map(|id| id.index),
             quorum_seen_ms: metrics.millis_since_quorum_ack,
-            leader_contact_ms: self
-                .since_leader_contact()
-                .map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)),
+            leader_contact_ms: self.since_leader_contact().map(whole_ms),
             counts: self.counts(),
             log_free_bytes: self.log_free_bytes(),
             failure: self.log_health().failure().map(str::to_owned),

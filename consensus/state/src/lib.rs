@@ -96,3 +96,9 @@ pub use pollux_wire::{frozen_reason_texts, id};
 /// Milliseconds since 1970-01-01T00:00:00Z by the writer's clock. For display, for the expiry of tokens and to tell a
 /// steady run from a failed start, never to decide who may act.
 pub type UnixMs = u64;
+
+/// A duration in whole milliseconds, the unit of times in the log and the API.
+#[must_use]
+pub fn whole_ms(duration: core::time::Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}

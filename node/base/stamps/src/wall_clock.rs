@@ -15,7 +15,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use pollux_state::UnixMs;
+use pollux_state::{UnixMs, whole_ms};
 use tokio::time::Instant;
 
 /// The wall clock of a daemon. Clones are the same clock.
@@ -60,7 +60,7 @@ impl WallClock {
 #[must_use]
 pub fn host_ms() -> UnixMs {
     let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX)
+    whole_ms(since_1970)
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use pollux_state::{
     ApplyOutcome, ClusterState, Command, Proposal,
     access_scope::AccessScope,
     id::{Incarnation, NodeId, OpId},
+    whole_ms,
 };
 use tokio::time::timeout;
 
@@ -95,7 +96,7 @@ impl ClusterHandle {
 
     /// The time since this node last heard from a leader. `None`: it never has.
     pub(crate) fn leader_contact_age_ms(&self) -> Option<u64> {
-        self.consensus.since_leader_contact().map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX))
+        self.consensus.since_leader_contact().map(whole_ms)
     }
 
     /// The leader's view of each node. `None`: the leader cannot be asked.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use pollux_raft::{LivenessVerdict, NodeHealth};
 use pollux_state::{
     ClusterState, Command, feature_level::AVAILABILITY_SINCE, id::Incarnation, outage_event_dedup::NodeOrQuorumChange,
+    whole_ms,
 };
 use tokio::time::Instant;
 
@@ -73,7 +74,7 @@ pub(crate) async fn watch_quorum(daemon: &dyn LeaderContext) {
         let Some((before, applied_before)) = last.replace((contact, applied)) else { continue };
         let lost = contact.saturating_duration_since(before);
         if lost >= QUORUM_LOST_AFTER && consensus.status().voters.contains(&daemon.node()) {
-            let lost_ms = u64::try_from(lost.as_millis()).unwrap_or(u64::MAX);
+            let lost_ms = whole_ms(lost);
             report(daemon, NodeOrQuorumChange::QuorumRestored { lost_ms, applied: applied_before }).await;
         }
     }

@@ -9,6 +9,7 @@ use pollux_healing::{
 use pollux_state::{
     ClusterState,
     id::{PoolId, ReplicaId},
+    whole_ms,
 };
 use tokio::time::Instant;
 
@@ -46,8 +47,7 @@ impl StorageSurvey {
 
         // The planner is told for how long each pool has failed, and only of replicas that have stayed stalled.
         let failed = self.failed_pools.update(seen.failed_pools.into_keys());
-        seen.failed_pools =
-            failed.map(|(pool, time)| (pool, u64::try_from(time.as_millis()).unwrap_or(u64::MAX))).collect();
+        seen.failed_pools = failed.map(|(pool, time)| (pool, whole_ms(time))).collect();
         seen.stalled =
             self.stalled.update(seen.stalled).filter(|(_, time)| *time >= STALLED_AFTER).map(|(id, _)| id).collect();
 

@@ -13,6 +13,7 @@ use pollux_link::{
 use pollux_state::{
     Command, Proposal,
     id::{ClusterId, NodeId, OpId},
+    whole_ms,
 };
 use serde::Serialize;
 
@@ -83,7 +84,7 @@ pub fn init(path: &Path, name: &str, listen: SocketAddr) -> Result<ClusterInitRe
     let key = key_hash(identity.public_key());
     let command = Command::Bootstrap { cluster, name: name.to_owned(), address: listen, key };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let at = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+    let at = whole_ms(now);
     let proposal = Proposal {
         user: None,
         scope: None,

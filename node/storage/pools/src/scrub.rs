@@ -16,6 +16,7 @@ use pollux_state::{
     ClusterState, UnixMs,
     id::{Generation, VolumeId},
     volume::{StorageMigrationStage, Volume},
+    whole_ms,
 };
 use pollux_volume::{ReplicaComparison, VolumeHandle};
 use serde::{Deserialize, Serialize};
@@ -130,7 +131,7 @@ impl ScrubPass {
 
     /// The state after a pass that ended at `now`.
     fn after(now: u64, settings: ScrubSettings) -> Self {
-        let interval = u64::try_from(settings.interval.as_millis()).unwrap_or(u64::MAX);
+        let interval = whole_ms(settings.interval);
         Self { due: now.saturating_add(interval), reached: 0, lot: None, has_skipped: false }
     }
 }
@@ -211,7 +212,7 @@ impl ScrubTracker {
     }
 
     fn now(&self) -> u64 {
-        u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
+        whole_ms(self.started_at.elapsed())
     }
 
     fn update<T>(&self, id: VolumeId, change: impl FnOnce(&mut VolumeScrubProgress) -> T) -> T {

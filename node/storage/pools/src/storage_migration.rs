@@ -14,6 +14,7 @@ use pollux_state::{
     id::{Generation, NodeId, OpId, ReplicaId, VolumeId},
     operation::{OperationKind, ReplicaCopyReport},
     volume::{StorageMigration, StorageMigrationStage, Volume, VolumeHoldPurpose},
+    whole_ms,
 };
 use pollux_volume::{ReplicaComparison, VolumeHandle, VolumeHandover};
 use tokio::{sync::oneshot, time::Instant};
@@ -399,7 +400,7 @@ impl NodeStorage {
             return false;
         } else {
             let copy_ms = begun.saturating_sub(accepted);
-            let compare_ms = u64::try_from(asked.elapsed().as_millis()).unwrap_or(u64::MAX);
+            let compare_ms = whole_ms(asked.elapsed());
             ReplicaDigestComparison::Equal(ReplicaCopyReport { copied_bytes: copied, copy_ms, compare_ms })
         };
 

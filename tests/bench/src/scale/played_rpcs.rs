@@ -13,6 +13,7 @@ use pollux_raft::stand_in::{StandIn, StandInLog};
 use pollux_state::{
     ClusterState,
     id::{NodeId, PoolId, VmId, VolumeId},
+    whole_ms,
 };
 use pollux_wire::{
     cbor_record::decode,
@@ -47,7 +48,7 @@ pub(super) struct PlayedService {
 }
 
 pub(super) fn now_ms() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
+    SystemTime::UNIX_EPOCH.elapsed().map_or(0, whole_ms)
 }
 
 impl PlayedService {

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use pollux_raft::{AppliedState, voter_count};
-use pollux_state::vm::{Protection, Vm, VmOwnershipPhase};
+use pollux_state::{
+    vm::{Protection, Vm, VmOwnershipPhase},
+    whole_ms,
+};
 
 use super::{
     host::{SimDaemonIncarnation, SimHost},
@@ -47,7 +50,7 @@ impl SimCluster<'_> {
                 stable_since = now;
             }
             if now - stable_since >= STABLE_TIME {
-                return Ok(u64::try_from((stable_since - began).as_millis()).unwrap_or(u64::MAX));
+                return Ok(whole_ms(stable_since - began));
             }
             if now - began > timeout
                 && let Some(what) = reason

@@ -24,6 +24,7 @@ use pollux_state::{
     ClusterState,
     id::{Generation, NodeId, Owner, VmId, VolumeId},
     operation::OperationResult,
+    whole_ms,
 };
 
 use super::{
@@ -112,7 +113,7 @@ impl SafetyRecorder {
 
     /// The same, in milliseconds.
     pub(super) fn now_ms(&self) -> u64 {
-        u64::try_from(self.now().as_millis()).unwrap_or(u64::MAX)
+        whole_ms(self.now())
     }
 
     pub(super) fn note(&self, line: String) {

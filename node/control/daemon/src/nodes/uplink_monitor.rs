@@ -14,6 +14,7 @@ use pollux_state::{
     feature_level::{HEALING_SINCE, UPLINK_INVENTORY_SINCE},
     limits::BRIDGES_MAX,
     vm::Nic,
+    whole_ms,
 };
 use tokio::{sync::watch, time::Instant};
 
@@ -67,7 +68,7 @@ async fn sample(service: &UplinkMonitor, reports: watch::Sender<UplinkReport>) {
         let mut pause = SAMPLE_INTERVAL;
         match sample_bridges(&in_use).await {
             Ok(samples) => {
-                let now = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+                let now = whole_ms(started.elapsed());
                 let mut uplinks = service.tracker.lock();
                 // The other hosts' uplinks tell a missing uplink from a host-only bridge. Those that the log has as
                 // lost matter after a restart of this daemon.

@@ -19,6 +19,7 @@ use pollux_state::{
     limits::{ClusterLimits, FAILURE_REASON_MAX},
     notifications::NotifyChannel,
     text_sanitizing::clip,
+    whole_ms,
 };
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
@@ -152,7 +153,7 @@ async fn send_due(
     deferred: &mut DeferredMail,
     started: Instant,
 ) -> Option<(u64, Option<String>)> {
-    let now = || u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+    let now = || whole_ms(started.elapsed());
     // A mail server may have told us to try some recipients later. Only those get the earlier message again.
     if let Some(mut message) = deferred.take_due(now()) {
         resend(service, channel, &mut message).await;

@@ -23,6 +23,7 @@ use pollux_state::{
     frozen_reason_texts::is_pool_full,
     id::{Generation, ReplicaId, VolumeId},
     volume::{Volume, VolumeHoldPurpose},
+    whole_ms,
 };
 use tokio::time::Instant;
 
@@ -127,7 +128,7 @@ async fn resume(pause: Option<TimedGuestPauseGuard>, taken: &mut SnapshotOutcome
     }
     // Frozen: the guest agent had flushed and frozen the file systems before the pause.
     taken.frozen = pause.is_frozen();
-    taken.pause_ms = u64::try_from(pause.release().await.as_millis()).unwrap_or(u64::MAX);
+    taken.pause_ms = whole_ms(pause.release().await);
     Ok(())
 }
 

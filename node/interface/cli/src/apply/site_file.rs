@@ -9,7 +9,7 @@ use std::{
 
 use pollux_api::{BackupJobVms, CloudInit, SetBackupJob, size::size, vm_file::VmSpecFile};
 use pollux_provision::{ImageResource, Site, VmResource, VolumeResource};
-use pollux_state::{limits::VMS_MAX, validation::check_name};
+use pollux_state::{limits::VMS_MAX, validation::check_name, whole_ms};
 use serde::{Deserialize, Deserializer, de::Error as _};
 use toml::{
     Spanned,
@@ -107,7 +107,7 @@ impl JobEntry {
             keep,
             prove,
             check,
-            prove_timeout_ms: timeout.map(|timeout| u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)),
+            prove_timeout_ms: timeout.map(whole_ms),
             paused,
             protect_backups,
             ..SetBackupJob::default()

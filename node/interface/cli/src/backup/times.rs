@@ -5,12 +5,13 @@ use jiff::{
     civil::{Date, DateTime, Time},
     tz::TimeZone,
 };
+use pollux_state::whole_ms;
 
 use crate::exit::CliError;
 
 pub(crate) fn duration_ms(text: &str) -> Result<u64, CliError> {
     let duration = humantime::parse_duration(text.trim()).map_err(CliError::invalid)?;
-    Ok(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
+    Ok(whole_ms(duration))
 }
 
 /// The last millisecond of a day, minute or second. Without an offset, it is in this machine's time zone.

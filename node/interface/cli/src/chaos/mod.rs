@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use pollux_api::{AbortChaosRequest, AllowFaults, ChaosPermissionView, ChaosView, FaultKind, FaultView, InjectFault};
+use pollux_state::whole_ms;
 
 use super::{
     CliContext,
@@ -169,7 +170,7 @@ pub(crate) async fn run(context: &CliContext, verb: ChaosSubcommand) -> Result<(
 
 async fn inject(context: &CliContext, verb: ChaosInjectArgs) -> Result<(), CliError> {
     let ChaosInjectArgs { victim, fault, time, accept, dry_run } = verb;
-    let for_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    let for_ms = whole_ms(time);
     let mut request = if fault == FaultKindArg::KillVm {
         InjectFault::kill_vm(victim)
     } else {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use pollux_api::{ApiError, ErrorKind, MoveVolume, OperationResult, OperationView, VolumeView};
 use pollux_http::client::ApiClient;
+use pollux_state::whole_ms;
 
 use super::redundancy_warnings::{self, VolumeReplicaChange};
 use crate::{
@@ -55,7 +56,7 @@ pub(crate) struct MoveVolumeArgs {
 
 pub(super) async fn run(context: &CliContext, verb: MoveVolumeArgs) -> Result<(), CliError> {
     let client = &context.client;
-    let keep_ms = u64::try_from(verb.keep.as_millis()).unwrap_or(u64::MAX);
+    let keep_ms = whole_ms(verb.keep);
     if let Some(from) = &verb.from {
         redundancy_warnings::warn(client, &verb.name, VolumeReplicaChange::Move(from, &verb.to)).await;
     }
