@@ -646,8 +646,10 @@ impl VmActor {
                 if let Some(guest) = self.guest()
                     && let Some(proof) = self.core.confirming_ticket()
                 {
-                    // If it came too late, the next check of the fence reports that.
-                    let _ = guest.unlock_fence(proof);
+                    // If it came too late, the next check of the fence asks again.
+                    if guest.unlock_fence(proof) {
+                        self.span().in_scope(|| tracing::info!("owner confirmed; the VM's frames pass again"));
+                    }
                 }
             }
             VmEffect::CloseGate => {
