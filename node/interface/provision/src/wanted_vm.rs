@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pollux_api::{
-    ApiError, CloudInit, CreateVm, Firmware, GuestWatchdogAction, ImageView, NicModel, PartialVm, VmFromImage,
+    ApiError, CloudInit, CreateVm, DiskBus, Firmware, GuestWatchdogAction, ImageView, NicModel, PartialVm, VmFromImage,
     VmSettings, VmView, vm_file::VmSpecFile,
 };
 use pollux_state::{limits::NIC_MTU_DEFAULT, own_volumes::is_named_after, vlan::VlanTrunk};
@@ -63,13 +63,18 @@ impl VmResource {
             self.merge_into(current, &given_keys)?
         } else {
             let mut vm = self.to_create(site, &current.name, |_| true);
-            if let Some(template) = image.and_then(|image| image.template.as_ref()) {
+            let template = image.and_then(|image| image.template.as_ref());
+            if let Some(template) = template {
                 spare_older_clone(&mut vm.settings, template, current);
             }
-            match image {
+            let mut vm = match image {
                 Some(image) => vm.with_image(image),
                 None => vm.into(),
+            };
+            if let Some(template) = template {
+                keep_buses_of_added_disks(&mut vm, self.settings.sata_disks, template, current);
             }
+            vm
         };
         Ok(resolve(wanted, current))
     }
@@ -208,6 +213,22 @@ fn spare_older_clone(declared: &mut VmSettings, template: &CreateVm, current: &C
     }
 }
 
+/// A template with only SATA disks passes on "all disks". That is meant for those with which its clone is created: a
+/// disk that was hotplugged later is a virtio disk, and stays one unless the `declared` count covers it.
+fn keep_buses_of_added_disks(wanted: &mut CreateVm, declared: Option<u8>, template: &CreateVm, current: &CreateVm) {
+    let is_all_inherited = wanted.sata_disks == u8::MAX && wanted.buses.is_empty() && declared != Some(u8::MAX);
+    if !is_all_inherited {
+        return;
+    }
+    let sata_count = template.volumes.len().max(declared.unwrap_or_default().into());
+    let bus_at = |position| if position < sata_count { DiskBus::Sata } else { current.bus(position) };
+    let buses: Vec<DiskBus> = (0..current.volumes.len()).map(bus_at).collect();
+    // While all are SATA disks, the guest may have no virtio driver, so a new disk should be one too.
+    if buses.contains(&DiskBus::Virtio) {
+        wanted.set_buses(buses);
+    }
+}
+
 /// Fills in the defaults, and what the cluster has chosen, so that an unchanged VM equals its current definition.
 fn resolve(mut vm: CreateVm, current: &CreateVm) -> CreateVm {
     for (index, nic) in vm.nics.iter_mut().enumerate() {
@@ -228,7 +249,6 @@ fn resolve(mut vm: CreateVm, current: &CreateVm) -> CreateVm {
 
 #[cfg(test)]
 mod tests {
-    use pollux_api::DiskBus;
     use serde_json::json;
 
     use super::*;
@@ -303,6 +323,19 @@ mod tests {
     fn an_older_clone_keeps_its_sata_boot_disk_after_a_hotplug() {
         let older = existing(json!({ "volumes": ["root", "hotplugged"] }));
         assert_eq!(definition("sata-disks = 0", None, &older).bus(0), DiskBus::Sata);
+    }
+
+    #[test]
+    fn a_hotplugged_disk_of_an_all_sata_clone_stays_a_virtio_disk() {
+        let current = existing(json!({ "volumes": ["root", "seed", "hotplugged"], "sata_disks": 2 }));
+        let buses = |file: &str| {
+            let wanted = definition(file, None, &current);
+            [0, 1, 2].map(|position| wanted.bus(position))
+        };
+
+        assert_eq!(buses(""), [DiskBus::Sata, DiskBus::Sata, DiskBus::Virtio]);
+        assert_eq!(buses("sata-disks = 1"), [DiskBus::Sata, DiskBus::Sata, DiskBus::Virtio]);
+        assert_eq!(buses("sata-disks = 3"), [DiskBus::Sata; 3]);
     }
 
     #[test]
