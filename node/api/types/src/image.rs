@@ -31,7 +31,7 @@ pub struct ImageView {
     pub pools: Vec<String>,
     /// The settings of a template.
     pub template: Option<CreateVm>,
-    /// The VMs from this disk or ISO boot by UEFI, unless they ask for a BIOS.
+    /// The VMs from it boot by UEFI, unless they ask for a BIOS.
     #[serde(default)]
     pub uefi: bool,
     /// They also get Secure Boot by default.

@@ -3,7 +3,7 @@
 mod new_vm;
 mod new_volume;
 
-use pollux_api::{AddImage, ApiError, CreateNic, CreateVm, ErrorCode, ImageKind, ImageView, UserRole};
+use pollux_api::{AddImage, ApiError, CreateNic, CreateVm, ErrorCode, Firmware, ImageKind, ImageView, UserRole};
 use pollux_cloud_init::cidata;
 use pollux_http::caller;
 use pollux_state::{
@@ -174,6 +174,11 @@ fn view(state: &ClusterState, name: &str, image: &Image) -> ImageView {
         ImageKind::Disk
     };
 
+    let (uefi, secure_boot) = match &template {
+        Some(template) => (template.firmware() == Firmware::Uefi, template.has_secure_boot()),
+        None => (image.uefi.is_some(), image.uefi.is_some_and(|uefi| uefi.secure_boot)),
+    };
+
     ImageView {
         name: name.to_owned(),
         kind,
@@ -181,8 +186,8 @@ fn view(state: &ClusterState, name: &str, image: &Image) -> ImageView {
         volumes: volumes.iter().map(|volume| volume.name.clone()).collect(),
         pools,
         template,
-        uefi: image.uefi.is_some(),
-        secure_boot: image.uefi.is_some_and(|uefi| uefi.secure_boot),
+        uefi,
+        secure_boot,
         notes: image.annotations.notes.clone(),
         managed_by: image.annotations.managed_by.clone(),
         created: image.created,
