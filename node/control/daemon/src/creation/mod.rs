@@ -146,6 +146,10 @@ impl CreationService {
         job: &mut CreationJob,
         journal: &mut VmCreationJournal,
     ) -> Result<(), ApiError> {
+        // Nothing is created before the client begins to send, because it may have been interrupted in between.
+        let has_streams = volumes.iter().any(|volume| matches!(volume.source, NewVolumeSource::Stream { .. }));
+        let content = if has_streams { Some(job.wait_for_content().await?) } else { None };
+
         // Clones are made side by side, and streamed disks arrive in one request, so both are finished after the loop.
         let mut unfinished = Vec::new();
         let mut has_clones = false;
@@ -174,8 +178,8 @@ impl CreationService {
         for (volume, content) in seeds {
             Box::pin(self.write_small_volume(volume, content)).await?;
         }
-        if !streamed.is_empty() {
-            Box::pin(self.receive_disks(&streamed, job, journal)).await?;
+        if let Some(content) = content {
+            Box::pin(self.receive_disks(content, &streamed, job, journal)).await?;
         }
         Ok(())
     }

@@ -15,6 +15,7 @@ use tokio_util::io::StreamReader;
 use super::{CreationJob, NewVolume};
 use crate::{
     api_errors::hold_error,
+    jobs::ContentStream,
     services::CreationService,
     storage::{
         transfers::{COPYING, convert_error},
@@ -25,19 +26,26 @@ use crate::{
 /// Time for the client to begin sending.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
+impl CreationJob {
+    /// Waits for the request in which the client sends its disks.
+    pub(super) async fn wait_for_content(&mut self) -> Result<ContentStream, ApiError> {
+        let no_disks = || ApiError::new(ErrorCode::UploadIncomplete, "the client sent no disks");
+        let request = self.content.take().ok_or_else(no_disks)?;
+        let Ok(Ok(content)) = timeout(CONNECT_TIMEOUT, request).await else { return Err(no_disks()) };
+        Ok(content)
+    }
+}
+
 impl CreationService {
     /// Creates a volume for each disk in the client's stream, writes it, and verifies it by reading it back. Each of
     /// `volumes` comes with the size of its disk.
     pub(super) async fn receive_disks(
         &self,
+        (content, response): ContentStream,
         volumes: &[(&NewVolume, u64)],
-        job: &mut CreationJob,
+        job: &CreationJob,
         journal: &mut VmCreationJournal,
     ) -> Result<(), ApiError> {
-        let no_disks = || ApiError::new(ErrorCode::UploadIncomplete, "the client sent no disks");
-        let request = job.content.take().ok_or_else(no_disks)?;
-        let Ok(Ok((content, response))) = timeout(CONNECT_TIMEOUT, request).await else { return Err(no_disks()) };
-
         let mut stream = StreamReader::new(content);
         let mut held = Vec::<(HeldIdleVolume, DiskDigest)>::new();
         let progress = watch::Sender::new(ImageConvertProgress::default());

@@ -11,8 +11,9 @@ use pollux_api::{
     ImportVolume, TransferKind, size::size,
 };
 use pollux_http::client::{ApiClient, ETagged};
-use pollux_provision::disk_upload::send_disks;
+use pollux_provision::disk_upload::{self, send_disks};
 use pollux_vm_source::OpenDisk;
+use tokio::{sync::mpsc, time::timeout};
 
 use super::progress::{Polled, VolumeJobProgressView, wait_for_job};
 use crate::{
@@ -25,6 +26,9 @@ use crate::{
     remote::upload_if_remote,
     suggest,
 };
+
+/// Time for the daemon to delete the volumes of an interrupted import.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) const EXAMPLES: &str = "Examples:
   pollux volume import root --from debian.qcow2 --pool n1:fast --pool n2:fast
@@ -117,6 +121,9 @@ pub(crate) fn image_format(text: &str) -> Result<ImageFormat, CliError> {
 pub(super) async fn import(context: &CliContext, verb: ImportVolumeArgs) -> Result<(), CliError> {
     let client = &context.client;
     let pools = pool_selection::select_pools(client, &verb.pools).await?;
+    if client.is_remote() {
+        check_name_free(client, &verb.name).await?;
+    }
     let file = Box::pin(PreparedDisk::prepare(client, absolute(&verb.from)?, verb.format)).await?;
     if verb.detach && file.streamed.is_some() {
         let message = format!("{} consists of several files, which this program has to read to the end", file.path);
@@ -233,7 +240,14 @@ pub(crate) async fn send_and_follow(
     let id = job.id;
     let what = format!("{} was not imported", job.path);
     let sending = send_disks(client, id, disks, wait_for_job(client, job));
-    unless_interrupted(Box::pin(sending), interrupted).await.map_err(|error| {
+    let outcome = unless_interrupted(Box::pin(sending), interrupted).await;
+    if outcome.as_ref().is_err_and(|error| error.exit == CliExit::Interrupted) {
+        // The names are free again only when the daemon has deleted the volumes. A second Ctrl-C does not wait.
+        let cancelling = async { Ok(timeout(CANCEL_TIMEOUT, cancel_streamed_import(client, id)).await) };
+        let _ = unless_interrupted(Box::pin(cancelling), interrupted).await;
+    }
+
+    outcome.map_err(|error| {
         if error.exit == CliExit::Unknown {
             // Only this program has the data, so the daemon cannot start over.
             return error
@@ -245,6 +259,25 @@ pub(crate) async fn send_and_follow(
             CliError { exit: CliExit::Failed, ..error }.context(what)
         }
     })
+}
+
+/// Makes an import fail that still lacks data, and waits for its end.
+async fn cancel_streamed_import(client: &ApiClient, job: u64) -> Result<ImportExportJobView, ApiError> {
+    // An empty stream ends a job that is still waiting for one. Any other job refuses it.
+    let (sender, empty) = mpsc::channel(1);
+    drop(sender);
+    let _ = client.fill_transfer(job, empty).await;
+    disk_upload::wait_for_job(client, job).await
+}
+
+/// Refuses a name that is taken, which the daemon could do only after an upload.
+async fn check_name_free(client: &ApiClient, name: &str) -> Result<(), ApiError> {
+    if client.volume(name).await.is_err() {
+        return Ok(());
+    }
+    Err(ApiError::new(ErrorCode::AlreadyExists, format!("volume {name} already exists"))
+        .volume(name)
+        .hint("an import creates a new volume; choose another name, or delete the old volume first"))
 }
 
 impl VolumeJobProgressView for ImportExportJobView {
