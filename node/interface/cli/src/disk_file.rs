@@ -7,7 +7,10 @@ use std::path::Path;
 
 use pollux_api::ImageFormat;
 use pollux_http::client::ApiClient;
-use pollux_provision::{ImageSource, disk_upload::source_error};
+use pollux_provision::{
+    ImageSource,
+    disk_upload::{image_tool, source_error},
+};
 use pollux_vm_source::{OpenDisk, check_may_name_files, needs_other_files};
 
 use crate::{
@@ -33,7 +36,7 @@ impl PreparedDisk {
     ) -> Result<Self, CliError> {
         // The first bytes of a raw disk are the guest's, and name no files.
         let is_raw = matches!(format, Some(ImageFormat::Raw | ImageFormat::Iso));
-        if is_raw || !needs_other_files(Path::new(&path)) {
+        if is_raw || !needs_other_files(&image_tool(), Path::new(&path)) {
             return Ok(Self { path: upload_if_remote(client, path).await?, streamed: None });
         }
 

@@ -340,7 +340,8 @@ fn each_kind_of_source_works_for_each_import() {
         &format!(
             "qemu-img convert -f raw -O vdi raw a.vdi; gzip -1 --keep a.vdi
             qemu-img convert -f raw -O vmdk -o subformat=twoGbMaxExtentSparse raw web-disk1.vmdk
-            sed /disk2/d {DESCRIPTIONS}/web.ovf > web.ovf; tar -cf split.tar *.vmdk"
+            sed /disk2/d {DESCRIPTIONS}/web.ovf > web.ovf; tar -cf split.tar *.vmdk
+            qemu-img create -q -f qcow2 -F vdi -b a.vdi top.qcow2; gzip top.qcow2"
         ),
     );
 
@@ -350,10 +351,14 @@ fn each_kind_of_source_works_for_each_import() {
         ("archived", "split.tar", DiskFiles::One),
         ("split", "web-disk1.vmdk", DiskFiles::Several),
         ("described", "web.ovf", DiskFiles::Several),
+        ("compressed-overlay", "top.qcow2.gz", DiskFiles::Several),
     ] {
         cluster.assert_each_import_yields(name, file, files, &content);
     }
     assert_eq!(fs::read_dir(cluster.state_dir("n1").join("uploads")).unwrap().count(), 0);
+
+    cluster.import("split.tar", "--name whole").success();
+    assert!(cluster.volume_content("whole") == content, "`vm import` finds the only disk of an archive");
 }
 
 #[test]
@@ -401,16 +406,17 @@ fn a_file_that_may_be_a_raw_disk_cannot_name_other_files() {
         &format!(
             "qemu-img create -q -f vmdk -o subformat=monolithicFlat web-disk1.vmdk 1M; cp web-disk1.vmdk descriptor.raw
             qemu-img create -q -f qcow2 -F raw -b web-disk1-flat.vmdk overlay.img; cp overlay.img overlay
+            gzip --keep overlay.img descriptor.raw
             sed /disk2/d {DESCRIPTIONS}/web.ovf > web.ovf; cp web.ovf description.raw"
         ),
     );
 
-    for file in ["descriptor.raw", "description.raw"] {
+    for file in ["descriptor.raw", "descriptor.raw.gz", "description.raw"] {
         for verb in ["volume import a --pool n1:fast --from", "image add a", "vm import"] {
             cluster.run(&format!("{verb} {dir}/{file}")).failed(2, &["refers to other files", "--format raw"]);
         }
     }
-    for file in ["overlay.img", "overlay"] {
+    for file in ["overlay.img", "overlay.img.gz", "overlay"] {
         let refused = cluster.run(&format!("volume import a --pool n1:fast --from {dir}/{file}"));
         refused.failed(2, &["refers to other files", "--format raw"]);
     }

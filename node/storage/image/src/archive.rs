@@ -95,6 +95,13 @@ impl ArchivedFiles {
     pub fn entries(&self) -> &[ArchiveEntry] {
         &self.entries.files
     }
+
+    /// The first file of the only disk in an archive without an OVF descriptor; `None` unless it has exactly one.
+    /// Blocks.
+    #[must_use]
+    pub fn only_disk(&self) -> Option<ArchiveEntry> {
+        only_disk(&self.entries, None).ok().map(|disk| disk.whole)
+    }
 }
 
 impl ReferencedFiles for ArchivedFiles {

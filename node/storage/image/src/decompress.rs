@@ -5,7 +5,7 @@ use std::{
     io::{self, Read, Write as _},
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
-    process::{Child, Stdio},
+    process::{Child, ChildStdout, Output, Stdio},
     sync::mpsc::{self, Receiver, RecvTimeoutError},
     time::Duration,
 };
@@ -104,34 +104,15 @@ pub(crate) fn decompress_into(
     let refuse = |refusal| ImportSourceError::at(path, refusal);
     let unreadable = |error| ImportSourceError::at(path, error);
     let Some((program, package)) = program_for(&file).map_err(unreadable)? else { return Ok(file) };
-    let mut candidates = ["/usr/bin", "/bin"].iter().map(|dir| Path::new(dir).join(program));
-    let Some(program) = candidates.find(|candidate| candidate.exists()) else {
+    let Some(program) = find_program(program) else {
         return Err(refuse(ImageRefusal::MissingProgram { package }).into());
     };
 
     let failed = ImageConvertError::io::<io::Error>("unpacking it into a temporary file");
     let unpacked = space.create_file().map_err(&failed)?;
-    let mut command = QemuImg { program, ..tool.clone() }.command(tool.limits).into_std();
-    command.arg("-dc").env_clear().stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().map_err(&failed)?;
-    let (input, output) = child.stdin.take().zip(child.stdout.take()).expect("both are pipes");
-
-    let time_max = Duration::from_millis(tool.limits.time_ms);
-    let (fed, written, timed_out) = std::thread::scope(|scope| {
-        let (running, ended) = mpsc::sync_channel(0);
-        let child = &mut child;
-        let watching = scope.spawn(move || kill_after(child, time_max, &ended));
-        let feeding = scope.spawn(|| feed(&file, input));
-        // One byte more than the limit shows that the content exceeds it.
-        let limited = output.take(bytes_max + 1);
-        // Closing the output ends the program, and so the thread.
-        let written = write_sparse(limited, &unpacked, space, stop);
-        let fed = feeding.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        drop(running);
-        let timed_out = watching.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        (fed, written, timed_out)
-    });
-    let exit = child.wait_with_output().map_err(&failed)?;
+    // One byte more than the limit shows that the content exceeds it.
+    let write = |output: ChildStdout| write_sparse(output.take(bytes_max + 1), &unpacked, space, stop);
+    let Unpacking { fed, consumed: written, timed_out, exit } = run(tool, program, &file, write).map_err(&failed)?;
 
     // The exit status comes last, because each of the other failures can make the program fail as well.
     fed.map_err(unreadable)?;
@@ -145,13 +126,64 @@ pub(crate) fn decompress_into(
         return Err(refuse(ImageRefusal::UnpacksTooLarge { max: bytes_max }).into());
     }
     if timed_out {
-        let reason = format!("it did not finish within {} s", time_max.as_secs());
+        let reason = format!("it did not finish within {} s", tool.limits.time_ms / 1000);
         return Err(failed(io::Error::new(io::ErrorKind::TimedOut, reason)));
     }
     if !exit.status.success() {
         return Err(refuse(ImageRefusal::Unreadable { message: one_line(&exit.stderr) }).into());
     }
     Ok(FileSlice::new(unpacked, bytes))
+}
+
+/// The first `max` bytes of a compressed file's content. `None`: it is not compressed, or cannot be unpacked, for which
+/// [`decompress`] gives the reason. Blocks.
+#[must_use]
+pub fn unpacked_head(tool: &QemuImg, file: &FileSlice, max: usize) -> Option<Vec<u8>> {
+    let (program, _) = program_for(file).ok()??;
+    let mut head = Vec::new();
+    let read_head = |output: ChildStdout| output.take(max as u64).read_to_end(&mut head);
+    run(tool, find_program(program)?, file, read_head).ok()?.consumed.ok()?;
+    Some(head)
+}
+
+fn find_program(name: &str) -> Option<PathBuf> {
+    ["/usr/bin", "/bin"].iter().map(|dir| Path::new(dir).join(name)).find(|candidate| candidate.exists())
+}
+
+/// The outcome of each part of a decompressor's run.
+struct Unpacking<T> {
+    fed: io::Result<()>,
+    consumed: T,
+    timed_out: bool,
+    exit: Output,
+}
+
+/// Runs `program` on `file` in the sandbox of `tool`, and gives its output to `consume`.
+fn run<T>(
+    tool: &QemuImg,
+    program: PathBuf,
+    file: &FileSlice,
+    consume: impl FnOnce(ChildStdout) -> T,
+) -> io::Result<Unpacking<T>> {
+    let mut command = QemuImg { program, ..tool.clone() }.command(tool.limits).into_std();
+    command.arg("-dc").env_clear().stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn()?;
+    let (input, output) = child.stdin.take().zip(child.stdout.take()).expect("both are pipes");
+
+    let time_max = Duration::from_millis(tool.limits.time_ms);
+    let (fed, consumed, timed_out) = std::thread::scope(|scope| {
+        let (running, ended) = mpsc::sync_channel(0);
+        let child = &mut child;
+        let watching = scope.spawn(move || kill_after(child, time_max, &ended));
+        let feeding = scope.spawn(|| feed(file, input));
+        // Closing the output ends the program, and so the thread.
+        let consumed = consume(output);
+        let fed = feeding.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        drop(running);
+        let timed_out = watching.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        (fed, consumed, timed_out)
+    });
+    Ok(Unpacking { fed, consumed, timed_out, exit: child.wait_with_output()? })
 }
 
 /// Kills `child` and returns true, unless the sender of `ended` is dropped within `time_max`.

@@ -7,7 +7,7 @@ use std::{io, ops::RangeInclusive, path::Path};
 
 use crate::{
     file_slice::{FileSlice, ImageReadError},
-    foreign_text::has_any_extension,
+    foreign_text::{has_any_extension, unpacked_name},
     header::{DiskImageFormat, HEAD_BYTES, ImageRefusal, SECTOR, be32, be64, le32, le64},
     vmdk_descriptor,
 };
@@ -256,9 +256,7 @@ fn strip_vhd_footer(file: &FileSlice) -> Result<Option<FileSlice>, ImageReadErro
 /// Refuses a raw disk without a VHD's footer if it is called `.vhd`, or for example `.vhd.gz`. A VHD of fixed size that
 /// has lost its end differs from a raw disk only by its name.
 pub(crate) fn refuse_vhd_name(name: &Path) -> Result<(), ImageRefusal> {
-    let is_packed = has_any_extension(name, &["gz", "xz", "zst", "bz2"]);
-    let unpacked_name = if is_packed { Path::new(name.file_stem().unwrap_or_default()) } else { name };
-    if has_any_extension(unpacked_name, &["vhd"]) {
+    if has_any_extension(unpacked_name(name), &["vhd"]) {
         let what = "a VHD whose end is missing";
         let advice = "copy or download it again; if it is a raw disk, change .vhd in its name to .raw";
         return Err(ImageRefusal::Unsupported { what, advice });

@@ -78,6 +78,13 @@ pub fn has_any_extension(path: &Path, extensions: &[&str]) -> bool {
     extensions.iter().any(|candidate| extension.eq_ignore_ascii_case(candidate))
 }
 
+/// The name of a file without the extension of a compression: `a.vhd` for `a.vhd.gz`.
+#[must_use]
+pub fn unpacked_name(path: &Path) -> &Path {
+    let is_packed = has_any_extension(path, &["gz", "xz", "zst", "bz2"]);
+    if is_packed { Path::new(path.file_stem().unwrap_or_default()) } else { path }
+}
+
 #[cfg(test)]
 mod tests {
     use encoding_rs::{EUC_KR, GBK, SHIFT_JIS, WINDOWS_1251};

@@ -167,7 +167,7 @@ pub enum DescriptionError {
     Xml(usize),
     #[error("it is XML, but neither an OVF descriptor nor a libvirt domain")]
     UnknownXml,
-    #[error("it is an archive without an OVF descriptor; unpack it, and import the description or the disk")]
+    #[error("it is an archive without an OVF descriptor or a single disk; unpack it, and import a file from it")]
     NoDescriptor,
     #[error("it describes no VM")]
     NoVm,

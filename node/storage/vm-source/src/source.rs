@@ -9,7 +9,8 @@ use std::{
 
 use pollux_image::{
     ArchiveEntry, ArchivedFiles, FileSlice, FormatClaim, ImageRefusal, ImportSourceError, LayeredImage, NamedFile,
-    QemuImg, ReferencedFiles as _, decompress, has_any_extension, is_compressed, refers_to_other_files,
+    QemuImg, ReferencedFiles as _, decompress, has_any_extension, is_compressed, refers_to_other_files, unpacked_head,
+    unpacked_name,
 };
 
 use self::disk::has_container_header;
@@ -78,13 +79,18 @@ fn join_chunks(chunks: &[NamedFile]) -> NamedFile {
 
 /// True for a local file that is of no use without others: a description, a split VMDK, or an overlay. Blocks.
 #[must_use]
-pub fn needs_other_files(path: &Path) -> bool {
+pub fn needs_other_files(tool: &QemuImg, path: &Path) -> bool {
     // Opening a pipe would block.
     let is_regular = LocalFiles.status(path).is_ok_and(|status| status.kind == FileKind::Regular);
     if !is_regular {
         return false;
     }
-    let Ok(head) = LocalFiles.open(path).and_then(|file| file.head(DESCRIPTION_BYTES_MAX + 1)) else { return false };
+    let Ok(file) = LocalFiles.open(path) else { return false };
+    if let Some(head) = unpacked_head(tool, &file, DESCRIPTION_BYTES_MAX) {
+        return refers_to_other_files(&head);
+    }
+
+    let Ok(head) = file.head(DESCRIPTION_BYTES_MAX + 1) else { return false };
     match description::parse(&head, None) {
         Ok(None) => refers_to_other_files(&head),
         // It may be the error page of a download.
@@ -99,11 +105,11 @@ pub fn needs_other_files(path: &Path) -> bool {
 /// # Errors
 /// The file may be a raw disk.
 pub fn check_may_name_files(path: &Path) -> Result<(), SourceError> {
-    if has_any_extension(path, &REFERRING) { Ok(()) } else { Err(untrusted_references(path)) }
+    if has_any_extension(unpacked_name(path), &REFERRING) { Ok(()) } else { Err(untrusted_references(path)) }
 }
 
 fn is_named_raw(path: &Path) -> bool {
-    has_any_extension(path, &["raw"])
+    has_any_extension(unpacked_name(path), &["raw"])
 }
 
 fn untrusted_references(path: &Path) -> SourceError {
@@ -320,13 +326,16 @@ impl SourceFiles {
         let inner = match (&descriptors[..], entries) {
             ([only], _) => main.path.join(&only.name),
             ([], [only]) => main.path.join(&only.name),
-            ([], _) => {
-                return Err(SourceError::Description { path: main.path, reason: DescriptionError::NoDescriptor });
-            }
+            ([], _) => match archive.only_disk() {
+                Some(disk) => main.path.join(disk.name),
+                None => {
+                    return Err(SourceError::Description { path: main.path, reason: DescriptionError::NoDescriptor });
+                }
+            },
             _ => return Err(SourceError::SeveralDescriptors(main.path)),
         };
         let mut manifest = None;
-        if !descriptors.is_empty()
+        if entries.len() > 1
             && let Some(entry) = entries.iter().find(|entry| has_suffix(entry, ".mf"))
         {
             manifest = Some(NamedFile { path: main.path.join(&entry.name), data: entry.data.clone() });

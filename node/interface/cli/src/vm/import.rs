@@ -319,7 +319,7 @@ pub(super) async fn note_ignored_settings(path: &str, vm: &CreateVm) {
         return;
     }
     let is_ova = lowercase.ends_with(".ova");
-    if !is_ova && !needs_other_files(Path::new(path)) {
+    if !is_ova && !needs_other_files(&image_tool(), Path::new(path)) {
         return;
     }
     // The import reports a file that is invalid.
