@@ -19,10 +19,10 @@ impl ImageSource {
     /// # Errors
     /// The file is refused.
     pub async fn find(location: &str, is_raw: bool) -> Result<Self, ApiError> {
-        let source = Box::pin(VmSource::open(image_tool(), location, None)).await.map_err(source_error)?;
+        let source = Box::pin(VmSource::open(image_tool(), location, None, is_raw)).await.map_err(source_error)?;
         let mut disk = None;
         if source.vm.disks.len() == 1 {
-            disk = Box::pin(source.find_disk(0, None, is_raw)).await.map_err(source_error)?;
+            disk = Box::pin(source.find_disk(0, None)).await.map_err(source_error)?;
         }
         let disk = disk.ok_or_else(|| {
             ApiError::new(ErrorCode::InvalidImage, format!("{location} does not have exactly one disk")).hint(

@@ -432,6 +432,26 @@ fn a_file_that_may_be_a_raw_disk_cannot_name_other_files() {
     damaged.failed(2, &["web-disk1-flat.vmdk in it is damaged"]);
 }
 
+#[test]
+fn a_raw_disk_that_holds_an_archive_is_not_unpacked() {
+    let cluster = TestCluster::with_pool();
+    shell(
+        cluster.dir(),
+        &format!(
+            "qemu-img create -q -f qcow2 web.qcow2 1M; tar -cf archive.img web.qcow2; gzip < web.qcow2 > packed.img
+            truncate --size=1M archive.img packed.img
+            cp {DESCRIPTIONS}/web.vmx .; tar -cf described.tar web.vmx web.qcow2"
+        ),
+    );
+
+    cluster.import("described.tar", "").failed(2, &["neither an OVA nor just one disk"]);
+    for name in ["archive", "packed"] {
+        cluster.import(&format!("{name}.img"), "--format raw").success();
+        let disk = fs::read(cluster.dir().join(format!("{name}.img"))).unwrap();
+        assert!(cluster.volume_content(name) == disk, "{name}.img");
+    }
+}
+
 /// A shell command that converts the file `raw` to the file `$disk`.
 fn convert(options: &str) -> String {
     format!("qemu-img convert -f raw {options} raw $disk")

@@ -292,7 +292,7 @@ fn refuse_references(head: &[u8]) -> Result<(), ImageRefusal> {
 }
 
 /// The refusal of a compressed file whose content is refused for `reason`. The advice for the content would fail on the
-/// file: `--format raw` takes it without unpacking, and the command finds no names of other files in it.
+/// file: `--format raw` takes it without unpacking, and an upload lacks the other files.
 fn refusal_of_compressed(reason: ImageRefusal) -> ImageRefusal {
     const UNPACK_ALL: &str = "unpack it by hand next to its other files; then import the unpacked file with `pollux \
                               volume import`, or pack them all into one archive (`tar -cf DISK.tar FILE...`)";

@@ -167,7 +167,7 @@ pub enum DescriptionError {
     Xml(usize),
     #[error("it is XML, but neither an OVF descriptor nor a libvirt domain")]
     UnknownXml,
-    #[error("it is an archive without an OVF descriptor or a single disk; unpack it, and import a file from it")]
+    #[error("it is an archive, but neither an OVA nor just one disk; unpack it, and import the description or a disk")]
     NoDescriptor,
     #[error("it describes no VM")]
     NoVm,

@@ -29,8 +29,9 @@ use crate::{
 
 /// The extensions of a VM's disks that `--format raw` is not meant for, when another of its disks needs that.
 const CONTAINERS: [&str; 7] = ["vmdk", "qcow2", "vhd", "vhdx", "vdi", "qed", "hdd"];
-/// The extensions of descriptions, and of images that can name other files.
-const REFERRING: [&str; 9] = ["ovf", "vmx", "vmtx", "xml", "conf", "vmdk", "qcow2", "qcow", "qed"];
+const DESCRIPTIONS: [&str; 5] = ["ovf", "vmx", "vmtx", "xml", "conf"];
+/// The extensions of images that can name other files.
+const REFERRING_IMAGES: [&str; 4] = ["vmdk", "qcow2", "qcow", "qed"];
 
 /// A VM of another hypervisor, or a single disk image.
 pub struct VmSource {
@@ -38,6 +39,8 @@ pub struct VmSource {
     pub vm: SourceVm,
     /// True if there is a description.
     pub is_described: bool,
+    /// The user has given `--format raw`.
+    all_raw: bool,
     files: Arc<SourceFiles>,
 }
 
@@ -105,7 +108,9 @@ pub fn needs_other_files(tool: &QemuImg, path: &Path) -> bool {
 /// # Errors
 /// The file may be a raw disk.
 pub fn check_may_name_files(path: &Path) -> Result<(), SourceError> {
-    if has_any_extension(unpacked_name(path), &REFERRING) { Ok(()) } else { Err(untrusted_references(path)) }
+    let may_name_files =
+        has_any_extension(path, &DESCRIPTIONS) || has_any_extension(unpacked_name(path), &REFERRING_IMAGES);
+    if may_name_files { Ok(()) } else { Err(untrusted_references(path)) }
 }
 
 fn is_named_raw(path: &Path) -> bool {
@@ -119,19 +124,25 @@ fn untrusted_references(path: &Path) -> SourceError {
 
 impl VmSource {
     /// Reads the description at a path or an `ssh://` URL. `system` selects one VM of an OVF that has several.
+    /// `all_raw`: the user has given `--format raw`.
     ///
     /// # Errors
     /// See [`SourceError`].
-    pub async fn open(tool: QemuImg, location: &str, system: Option<String>) -> Result<Self, SourceError> {
+    pub async fn open(
+        tool: QemuImg,
+        location: &str,
+        system: Option<String>,
+        all_raw: bool,
+    ) -> Result<Self, SourceError> {
         let (files, path): (Arc<dyn FileSystem>, _) = match SshLocation::parse(location)? {
             Some(SshLocation { host, path }) => (Arc::new(SftpFiles::connect(&host).await?), path),
             None => (Arc::new(LocalFiles), PathBuf::from(location)),
         };
-        blocking(move || Self::read(SourceFiles::open(tool, files, &path)?, system.as_deref())).await
+        blocking(move || Self::read(SourceFiles::open(tool, files, &path, all_raw)?, system.as_deref(), all_raw)).await
     }
 
     /// Parses the main file as a description, or else takes it for a disk image. Blocks.
-    fn read(mut files: SourceFiles, system: Option<&str>) -> Result<Self, SourceError> {
+    fn read(mut files: SourceFiles, system: Option<&str>, all_raw: bool) -> Result<Self, SourceError> {
         let described = description::parse(&read_text(&files.main)?, system)
             .map_err(|reason| SourceError::Description { path: files.main.path.clone(), reason })?;
         let stem = files.main.path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
@@ -156,7 +167,7 @@ impl VmSource {
         if has_marker && files.access.files.status(Path::new(&vm.hibernation_marker)).is_ok() {
             vm.skip(HIBERNATED_MEMORY);
         }
-        Ok(Self { vm, is_described, files: Arc::new(files) })
+        Ok(Self { vm, is_described, all_raw, files: Arc::new(files) })
     }
 
     /// Refuses a VM that its hypervisor has marked as running.
@@ -206,12 +217,11 @@ impl VmSource {
         &self,
         index: usize,
         replacement: Option<PathBuf>,
-        all_raw: bool,
     ) -> Result<Option<DiskSource>, SourceError> {
         let files = self.files.clone();
         let disk = self.vm.disks[index].clone();
         let label = DiskLabel { number: index + 1, slot: disk.slot.clone() };
-        let search = DiskSearch { files, disk, label, is_described: self.is_described, all_raw };
+        let search = DiskSearch { files, disk, label, is_described: self.is_described, all_raw: self.all_raw };
         blocking(move || match replacement {
             Some(path) => search.open_replacement(&path).map(Some),
             None => search.open_own_file(),
@@ -282,8 +292,9 @@ impl DiskSearch {
         } else {
             FormatClaim::Image
         };
-        // The first bytes of a raw disk are the guest's.
-        let is_compressed = !disk.is_raw && is_compressed(&file.path, &file.data)?;
+        // The first bytes of a raw disk are the guest's. `--format raw` may also mean the content of a compressed file.
+        let is_plain_raw = disk.is_raw || (all_raw && has_any_extension(&file.path, &["raw", "img"]));
+        let is_compressed = !is_plain_raw && is_compressed(&file.path, &file.data)?;
         Ok(DiskSource {
             files,
             access,
@@ -306,7 +317,7 @@ impl SourceFiles {
         Self { tool, host, access, main, manifest: None, running_marker: String::new(), disks }
     }
 
-    fn open(tool: QemuImg, files: Arc<dyn FileSystem>, path: &Path) -> Result<Self, SourceError> {
+    fn open(tool: QemuImg, files: Arc<dyn FileSystem>, path: &Path, all_raw: bool) -> Result<Self, SourceError> {
         let (host, mut main) = FileAccess::open_named(files, path)?;
         let host = Arc::new(host);
         let name = main.path.to_string_lossy().to_ascii_lowercase();
@@ -314,6 +325,11 @@ impl SourceFiles {
             name.contains(".ova.") || name.contains(".tar.") || name.ends_with(".tgz") || name.ends_with(".ova");
         if is_named_as_archive {
             main.data = decompress(&tool, &main.path, main.data)?;
+        }
+        // A guest can write an archive to its raw disk.
+        let may_be_archive = is_named_as_archive || has_any_extension(&main.path, &["tar"]) || !all_raw;
+        if !may_be_archive || is_named_raw(&main.path) {
+            return Ok(Self::new(tool, host.clone(), host, main));
         }
         let Some(archive) = ArchivedFiles::read(&main)? else {
             return Ok(Self::new(tool, host.clone(), host, main));
@@ -326,12 +342,14 @@ impl SourceFiles {
         let inner = match (&descriptors[..], entries) {
             ([only], _) => main.path.join(&only.name),
             ([], [only]) => main.path.join(&only.name),
-            ([], _) => match archive.only_disk() {
-                Some(disk) => main.path.join(disk.name),
-                None => {
-                    return Err(SourceError::Description { path: main.path, reason: DescriptionError::NoDescriptor });
-                }
-            },
+            ([], _) => {
+                // With only the disk, the VM would silently lose the settings of its description.
+                let has_description =
+                    entries.iter().any(|entry| has_any_extension(Path::new(&entry.name), &DESCRIPTIONS));
+                let disk = if has_description { None } else { archive.only_disk() };
+                let reason = DescriptionError::NoDescriptor;
+                main.path.join(disk.ok_or_else(|| SourceError::Description { path: main.path.clone(), reason })?.name)
+            }
             _ => return Err(SourceError::SeveralDescriptors(main.path)),
         };
         let mut manifest = None;

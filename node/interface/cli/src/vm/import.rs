@@ -138,7 +138,9 @@ struct ImportPlan {
 
 pub(crate) async fn run(context: &CliContext, verb: ImportVmArgs) -> Result<(), CliError> {
     let client = &context.client;
-    let source = VmSource::open(image_tool(), &verb.source, verb.system.clone()).await.map_err(source_error)?;
+    let all_raw = verb.format.is_some();
+    let opening = VmSource::open(image_tool(), &verb.source, verb.system.clone(), all_raw);
+    let source = opening.await.map_err(source_error)?;
     let bridges: BTreeSet<_> = client.nodes().await?.into_iter().flat_map(|node| node.bridges).collect();
     let translated = translate::translate(&source, &verb, &bridges)?;
     let mut request = ImportMachine {
@@ -246,7 +248,7 @@ async fn find_disk(
     replacement: Option<PathBuf>,
     warnings: &mut Vec<String>,
 ) -> Result<FoundDisk, CliError> {
-    let found = source.find_disk(index, replacement, verb.format.is_some()).await.map_err(source_error)?;
+    let found = source.find_disk(index, replacement).await.map_err(source_error)?;
     let Some(found) = found else {
         let size = source.vm.disks[index].size.map(|size| size.next_multiple_of(512));
         return Ok(FoundDisk { disk: Disk::Blank, path: "blank".to_owned(), size });
@@ -323,7 +325,7 @@ pub(super) async fn note_ignored_settings(path: &str, vm: &CreateVm) {
         return;
     }
     // The import reports a file that is invalid.
-    let Ok(VmSource { vm: ova, is_described: true, .. }) = VmSource::open(image_tool(), path, None).await else {
+    let Ok(VmSource { vm: ova, is_described: true, .. }) = VmSource::open(image_tool(), path, None, false).await else {
         return;
     };
 
