@@ -358,7 +358,8 @@ fn step(state: &mut DiskWorkloadState, file: &File, block: usize, round: u64) {
     match done {
         Ok(()) => {
             state.writes += 1;
-            (state.expected[block], state.digest) = (number, digest);
+            state.expected[block] = number;
+            state.digest = digest;
         }
         Err(error) => {
             state.errors += 1;

@@ -4,11 +4,13 @@
 //!   options --> schedule --> round: inject, observe --> wait for recovery --> record --> verdict --> reports
 //! ```
 //!
-//! - `round` runs one round, and `run` repeats until the schedule or the time runs out. If a rule is violated,
-//!   `evidence` preserves the lab and the run continues in a new one. The `journal` logs all actions. An `interrupt`,
-//!   set by `signals`, ends the run early.
-//! - `live_run` does the same on real hosts, monitoring the user's VMs. Both use a `recorder`.
-//! - `options` are the command-line options, and `outputs` the files that a run writes.
+//! - [`round`] runs one round, and [`lab_run`] repeats until the schedule or the time runs out. If a rule is violated,
+//!   the lab is preserved as evidence, and the run continues in a new one.
+//! - [`live_run`] does the same on real hosts, monitoring the user's VMs.
+//! - [`scenario`] says which faults come when, [`inject`] causes them, [`observe`] watches the guests, and [`judge`]
+//!   records the observations and gives the verdict.
+//! - [`options`] are the command-line options, and [`output`] the files that a run writes.
+//! - A [`cancellation_flag`], set by [`signals`], ends the run early.
 
 pub mod cancellation_flag;
 pub mod child_process;

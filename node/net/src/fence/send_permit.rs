@@ -20,15 +20,15 @@ impl NicSendPermit {
 
     pub(super) fn stamp_request(&mut self, request: u32, now: Duration) {
         // Older requests can no longer unlock the fence. Unanswered ones would pile up.
-        self.pending.retain(|_, made| now < *made + RESPONSE_MAX_AGE);
+        self.pending.retain(|_, requested_at| now < *requested_at + RESPONSE_MAX_AGE);
         self.pending.insert(request, now);
     }
 
     /// False if the request is unknown, was used before, or is too old.
     pub(super) fn unlock(&mut self, request: u32, now: Duration) -> bool {
-        let Some(made) = self.pending.remove(&request) else { return false };
+        let Some(requested_at) = self.pending.remove(&request) else { return false };
         let max_age = self.time.min(RESPONSE_MAX_AGE);
-        self.extend_before(made + max_age, now)
+        self.extend_before(requested_at + max_age, now)
     }
 
     /// Revokes the permission and forgets all requests but `keep`, whose age still counts from when it was made.

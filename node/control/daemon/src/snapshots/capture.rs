@@ -82,7 +82,7 @@ async fn take_local(service: SnapshotService, request: SnapshotVolumesRpcRequest
         None => held = Box::pin(hold(volumes, &request.volumes)).await?,
     }
 
-    let mut made = Vec::new();
+    let mut created = Vec::new();
     let mut taken = SnapshotOutcome::default();
     let generations: Vec<Generation> = held.iter().map(HeldIdleVolume::generation).collect();
     let steps = async {
@@ -94,19 +94,20 @@ async fn take_local(service: SnapshotService, request: SnapshotVolumesRpcRequest
             // has run out, because the guest may then have written before all pins were set.
             pin(&service.peers, &state, &mut sources, moment).await?;
             resume(pause.take(), &mut taken).await?;
-            propose_snapshots(&service.cluster, &request, sources, moment, &mut made).await?;
-            wait_cloned(&service.cluster, &made).await
+            propose_snapshots(&service.cluster, &request, sources, moment, &mut created).await?;
+            wait_cloned(&service.cluster, &created).await
         } else {
             // Older nodes cannot pin a replica's content, so the guest stays paused until the clones are made.
-            propose_snapshots(&service.cluster, &request, sources, moment, &mut made).await?;
+            propose_snapshots(&service.cluster, &request, sources, moment, &mut created).await?;
             let cloned =
-                tokio::time::timeout(Duration::from_millis(COPIES_MS_MAX), wait_cloned(&service.cluster, &made)).await;
+                tokio::time::timeout(Duration::from_millis(COPIES_MS_MAX), wait_cloned(&service.cluster, &created))
+                    .await;
             // Only clones that were seen during the pause were made in time.
             let cloned = cloned.unwrap_or_else(|_| service.cluster.applied());
             resume(pause.take(), &mut taken).await?;
             cloned
         };
-        confirm_clones(&service.cluster, &cloned, &made).await
+        confirm_clones(&service.cluster, &cloned, &created).await
     };
 
     // Whatever the result, the guest resumes and the volumes are released.
@@ -114,7 +115,7 @@ async fn take_local(service: SnapshotService, request: SnapshotVolumesRpcRequest
     drop(pause);
     release(held).await;
     if kept.is_err() {
-        discard_volumes(&service.cluster, &made).await;
+        discard_volumes(&service.cluster, &created).await;
     }
     Ok(SnapshotOutcome { index: kept?, ..taken })
 }
@@ -237,13 +238,13 @@ async fn pin(
     Ok(())
 }
 
-/// Commits the snapshots and adds them to `made`.
+/// Commits the snapshots and adds them to `created`.
 async fn propose_snapshots(
     cluster: &ClusterHandle,
     request: &SnapshotVolumesRpcRequest,
     sources: SnapshotSources,
     moment: u64,
-    made: &mut Vec<VolumeId>,
+    created: &mut Vec<VolumeId>,
 ) -> Result<(), ApiError> {
     for (volume, (expect, sources)) in sources {
         // The log refuses it unless the volume still has the generation `expect`: another writer may have changed the
@@ -253,7 +254,7 @@ async fn propose_snapshots(
         let ApplyOutcome::VolumeCreated(snapshot) = outcome else {
             return Err(ApiError::internal(format!("unexpected outcome of creating a snapshot: {outcome:?}")));
         };
-        made.push(snapshot);
+        created.push(snapshot);
     }
     Ok(())
 }
