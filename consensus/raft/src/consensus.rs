@@ -155,6 +155,8 @@ impl Consensus {
         config: ConsensusConfig,
         network: Arc<dyn ConsensusNetwork>,
     ) -> Result<Self, ConsensusStartError> {
+        // These parts outlive the engine, which is replaced after a log failure (safety rule 23). Subscribers keep
+        // their view of the state across that.
         let publisher = Arc::new(StatePublisher::new(config.node));
         let view = publisher.subscribe();
         let peers = RaftPeers::new(network, view.clone(), config.timing.heartbeat);
@@ -200,6 +202,7 @@ impl Consensus {
     fn start_group_commit(&self, proposals: mpsc::Receiver<QueuedProposal>) {
         let consensus = self.clone();
         let group_commit = GroupCommit {
+            // A stored handle would still point to the stopped engine after a log failure.
             raft: move || consensus.raft(),
             leadership: self.leadership(),
             view: self.watch(),
@@ -211,6 +214,7 @@ impl Consensus {
     fn start_tasks(&self) {
         let tasks = &self.inner.tasks;
         tasks.spawn(log_failure_recovery::run(self.clone()));
+        // Unlike the others, this task does not watch for shutdown itself.
         tasks.spawn(self.inner.stop.clone().run_until_cancelled_owned(diskless_follower::run(self.clone())));
         tasks.spawn(election_state::run(self.clone()));
         tasks.spawn(pre_vote::run(self.clone()));
@@ -280,6 +284,7 @@ impl Consensus {
 
     pub(crate) fn record_contact(&self, at: Instant) {
         let mut last_contact = self.inner.last_contact.lock();
+        // The diskless follower also reports contacts, and a core that is polled later may know only an older one.
         *last_contact = (*last_contact).max(Some(at));
     }
 
@@ -303,6 +308,7 @@ impl Consensus {
     /// Stops Raft, flushes pending data and closes the store.
     pub async fn shutdown(&self) {
         self.inner.stop.cancel();
+        // The tasks end first, so that log recovery cannot install a new engine after this one is shut down.
         self.inner.tasks.wait().await;
         self.engine().shutdown().await;
     }

@@ -103,6 +103,7 @@ pub(crate) async fn run(consensus: Consensus) {
     let mut leadership = consensus.leadership();
     let lease = consensus.timing().lease();
     loop {
+        // Marked as seen before the query, so that a change during it causes another poll.
         leadership.borrow_and_update();
         match timeout(lease, LeaderAndVoters::query(&consensus.raft(), &consensus.log(), lease)).await {
             Ok(Ok(election)) => {

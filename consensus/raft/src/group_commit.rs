@@ -68,6 +68,7 @@ impl<F: Fn() -> Raft> GroupCommit<F> {
             };
             let next = tokio::select! {
                 biased;
+                // The writes make progress, and free their slots, only while they are polled here.
                 Some(()) = writes.next() => continue,
                 next = slot_and_proposal => next,
             };
@@ -128,6 +129,7 @@ async fn write(
     let release_slot = async move {
         let _ = leadership.wait_for(|now| now.vote != vote || now.state == ServerState::Shutdown).await;
         drop(slot);
+        // Only the slot is given up. The write keeps its waiters, and their guards, until the outcome is known.
         std::future::pending().await
     };
     let written = tokio::select! {

@@ -198,6 +198,7 @@ impl Consensus {
         let nodes = self.watch().borrow().state.nodes.len();
         self.leases().wait_for_other_renewals(nodes).await;
 
+        // A deposed or lagging leader could renew the lease of a VM that has restarted elsewhere (safety rule 7).
         let term = match self.catch_up_as_leader(wait).await {
             Ok(term) => term,
             Err(why) => return LeaseReply::NotNow { why: why.to_string() },
@@ -225,6 +226,7 @@ impl Consensus {
         proposal: &mut Proposal,
     ) -> Result<Option<LeaseRenewalDenialGuard>, LeadershipCheckError> {
         let Some((vm, expect, waited_in_term)) = proposal.command.restart_awaiting_lease() else { return Ok(None) };
+        // The state machine rejects the restart if its entry belongs to another term (safety rule 7).
         *waited_in_term = term;
 
         let state = self.watch().borrow().state.clone();

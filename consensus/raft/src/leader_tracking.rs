@@ -38,6 +38,7 @@ pub(crate) async fn run(consensus: Consensus) {
             Ok(()) = followed.changed() => {}
         }
     }
+    // A stopped node has no leader, so observers must not act on earlier reads (safety rule 3).
     consensus.set_leader(None);
 }
 

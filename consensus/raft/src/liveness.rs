@@ -161,6 +161,7 @@ pub(crate) async fn run(consensus: Consensus) {
             (now.state == ServerState::Leader).then_some(now.vote.leader_id.term)
         };
         if let Some(term) = term {
+            // The wait for an earlier leader's leases starts now, instead of at the first request (safety rule 7).
             consensus.leases().begin_term(term);
         }
         let state = view.borrow_and_update().state.clone();

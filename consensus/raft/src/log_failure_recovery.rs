@@ -45,6 +45,7 @@ pub(crate) async fn run(consensus: Consensus) {
             never = publish_leadership(&consensus, &engine) => match never {},
             never = monitor_disk(&consensus, &engine) => match never {},
         };
+        // `select!` may pick the failure although a shutdown is pending too.
         if consensus.is_stopping() {
             return;
         }
@@ -82,6 +83,7 @@ async fn monitor_disk(consensus: &Consensus, engine: &RaftEngine) -> std::conver
         ticks.tick().await;
         let stuck = engine.writer.stuck_for();
         if stuck >= STUCK_AFTER {
+            // The rest of the loop would overwrite this verdict with the result of the space check.
             report_hung_disk(consensus, stuck);
             continue;
         }
@@ -125,6 +127,7 @@ async fn check_free_space(consensus: &Consensus, reserve: &RaftLogSpaceReserve) 
             if space.is_low() { RaftLogHealth::Low { free_bytes: space.free_bytes } } else { RaftLogHealth::Healthy }
         }
         Err(error) => {
+            // This does not show that writes fail. If one does, it stops the engine, and `run` reports that.
             tracing::warn!(%error, "cannot determine the free space for the log");
             RaftLogHealth::Healthy
         }
@@ -137,9 +140,14 @@ async fn reopen(consensus: &Consensus, failed: &RaftEngine, why: String) {
         why,
         "the log cannot be written: this node is out of consensus until it can; its guests keep running"
     );
+    // Report the failure before the cleanup, which may wait for the disk. Heartbeats then go to all members, so that
+    // this node is not declared dead while its guests run (safety rule 23).
     consensus.set_log_health(RaftLogHealth::Failed { why });
+    // Nothing publishes the failed engine's leadership any more. The membership stays, because `admits` and
+    // `known_address` still need it.
     let last = consensus.leadership().borrow().clone();
     consensus.set_leadership(Leadership { state: ServerState::Shutdown, current_leader: None, ..last });
+    // The old engine must release the store before it can be opened again.
     failed.abandon().await;
 
     let mut delay = REOPEN_DELAY_MIN;
@@ -148,6 +156,7 @@ async fn reopen(consensus: &Consensus, failed: &RaftEngine, why: String) {
         match RaftEngine::start(consensus.shared(), RaftStoreOpenMode::AfterFailure).await {
             Ok(engine) => {
                 tracing::info!("the log can be written again: this node rejoins consensus");
+                // The engine comes first: once the log is healthy, the diskless follower takes the leadership from it.
                 consensus.replace_engine(engine);
                 consensus.set_log_health(RaftLogHealth::Healthy);
                 return;

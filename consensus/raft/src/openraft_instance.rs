@@ -70,6 +70,7 @@ impl RaftEngine {
         disk.set_faults(Arc::clone(log_faults));
 
         let started = async {
+            // openraft reads the vote when it starts, so this must come first.
             step_down(&mut log.clone(), config.node).await?;
             let starting = Raft::new(config.node.0, raft_config, peers.clone(), log.clone(), machine);
             with_seed(config.seed, starting).await

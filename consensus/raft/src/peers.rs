@@ -221,7 +221,9 @@ impl RaftNetwork<TypeConfig> for RaftPeerClient {
             && response.is_success()
             && !is_full(&rpc)
         {
+            // A learner can apply only entries that it knows to be committed.
             let delivered = last.log_id.index.min(rpc.leader_commit.map_or(0, |id| id.index));
+            // The delay counts against openraft's timeout for this call, so it must end well before that.
             self.peers.pacing.wait(self.target, delivered, started + option.hard_ttl() / 2).await;
         }
         Ok(response)

@@ -418,6 +418,7 @@ impl Consensus {
         }
         let waiter = ProposalWaiter { reply, _guards: Box::new((outcome_pending, guards.lease_denial)) };
 
+        // The proposal never entered the queue if this fails, so the proposer gets a definite answer (safety rule 2).
         if self.proposal_queue().try_send(QueuedProposal { attempt, bytes, waiter }).is_err() {
             let why = "it is overloaded or shutting down".to_owned();
             return ProposeReply::NotAppended { leader: None, why };

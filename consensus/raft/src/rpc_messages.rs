@@ -237,6 +237,7 @@ pub(crate) async fn call_rpc<E: RaftRpc>(
 ) -> Result<E::Reply, RaftRpcError> {
     let body = crate::encoding::encode(request).map_err(|error| RaftRpcError::NotSent(error.to_string()))?;
     let reply = network.call(node, address, E::METHOD, body, deadline).await?;
+    // The peer has handled the request, so an unreadable reply leaves the outcome unknown (safety rule 2).
     crate::encoding::decode(&reply).map_err(|reason| RaftRpcError::Unknown(format!("malformed response: {reason}")))
 }
 

@@ -101,6 +101,7 @@ impl Consensus {
 
     async fn handle_propose(&self, from: NodeId, request: ProposeRequest) -> Result<ProposeReply, RaftRpcRefusal> {
         let ProposeRequest { proposal, wait_ms, lost, absent_until } = request;
+        // The state machine trusts the proposer's ID, so it must match the sender's certificate (safety rule 19).
         self.validate_proposal(from, &proposal).map_err(|error| RaftRpcRefusal::NotAllowed(error.to_string()))?;
 
         let wait = Duration::from_millis(wait_ms).min(PROPOSE_WAIT_MAX);
@@ -115,6 +116,7 @@ async fn install_chunk(
     raft: &Raft,
     chunk: <SnapshotChunk as RaftRpc>::Request,
 ) -> Result<<SnapshotChunk as RaftRpc>::Reply, RaftRpcRefusal> {
+    // The snapshot is assembled in memory, at offsets that the peer chooses (safety rule 20).
     let end = usize::try_from(chunk.offset).ok().and_then(|start| start.checked_add(chunk.data.len()));
     if end.is_none_or(|end| end > STORED.bytes()) {
         return Err(RaftRpcRefusal::NotAllowed(format!("the snapshot is larger than {} bytes", STORED.bytes())));

@@ -103,6 +103,8 @@ impl Consensus {
     /// # Errors
     /// An [`RpcErrorReply`] if the request is malformed or not allowed to this peer, or this node has stopped.
     pub async fn serve(&self, peer: VerifiedPeer, kind: u16, body: Bytes) -> Result<Bytes, RpcErrorReply> {
+        // Recorded before the call is handled: a node whose log has failed rejects it, yet needs the leader's address
+        // (safety rule 23).
         if kind == rpc_method_numbers::APPEND {
             self.set_calling_leader(peer.node, peer.address);
         }

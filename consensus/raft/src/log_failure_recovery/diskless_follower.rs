@@ -52,6 +52,7 @@ async fn follow(consensus: &Consensus) {
 
         let mut leader = None;
         if node != me {
+            // The timeout must exceed the peer's long poll, or an idle cluster would look unreachable.
             let reply = consensus.peers().call::<Committed>(node, address, &applied, 3 * LONG_POLL).await;
             if let Ok(reply) = reply
                 && apply(consensus, applied, &reply.entries)

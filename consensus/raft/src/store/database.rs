@@ -280,6 +280,7 @@ impl RaftLogDatabase {
                 let (_, value) = row.map_err(|error| io(WHAT, error))?;
                 let value = value.value().to_vec();
                 bytes += value.len();
+                // An entry above the limit must still be returned, or replication could never get past it.
                 if bytes > bytes_max && !entries.is_empty() {
                     break;
                 }
@@ -378,6 +379,7 @@ impl RaftLogDatabase {
 fn open_in_directory(directory: &Path, known: Option<RaftStoreId>) -> Result<(Database, RaftStoreId), RaftStoreError> {
     let file = directory.join(FILE);
     let name = file.display().to_string();
+    // Checked first, because opening would create an empty store in place of the lost one.
     if known.is_some() && !file.exists() {
         return Err(RaftStoreError::WrongStore { name, found: "it is missing" });
     }

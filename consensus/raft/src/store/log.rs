@@ -155,6 +155,8 @@ impl RaftLogStorage<TypeConfig> for RaftLogStore {
         let mut last = self.last();
         for entry in entries {
             last = Some(entry.log_id);
+            // Counted before the write, because one that fails may still have reached the disk. The proposal's outcome
+            // is then unknown (safety rule 2).
             self.activity.record_append(&entry);
             let bytes = encode(&entry).map_err(|error| StorageIOError::write_logs(any(error)))?;
             let size = bytes.len();

@@ -78,6 +78,7 @@ impl RaftLogSpaceReserve {
         if let Err(error) = self.create(bytes) {
             // Others used the space meanwhile, or the file system does not reserve blocks for a file.
             tracing::debug!(%error, "no reserve for the log");
+            // A leftover file would pass for a complete reserve at the next check.
             let _ = std::fs::remove_file(&self.path);
         }
         LogFilesystemSpace::query(directory)

@@ -147,6 +147,7 @@ impl RaftStateMachine<TypeConfig> for ClusterStateMachine {
         let decoded = self.writer.offload(move || (decode::<ClusterState>(&data), data)).await;
         let (state, data) = decoded.map_err(|error| snapshot_failed(meta, error))?;
         let state = state.map_err(|error| snapshot_failed(meta, error))?;
+        // Checked before saving: with a snapshot that it cannot use, this version could not open its store again.
         check_level(&state).map_err(|error| snapshot_failed(meta, error))?;
 
         save_snapshot(&self.writer, meta, data).await?;

@@ -235,6 +235,7 @@ fn execute(disk: &RaftLogDatabase, batch: Vec<RaftStoreWriteJob>) -> bool {
     }
     let closed = disk.close();
     for done in closing {
+        // The caller may have stopped waiting.
         let _ = done.send(closed.clone());
     }
     false
