@@ -167,6 +167,7 @@ impl ReplicaRegistry {
         }
 
         entry.admit(claim, location).await?;
+        // An earlier daemon may have died during a rewind. No session may see it half done (safety rule 13).
         entry.finish_rewind(claim, location).await?;
         let written_generation = Some(entry.shared.written());
 
@@ -258,6 +259,7 @@ impl ReplicaRegistry {
     pub async fn close(&self) {
         let all: Vec<ReplicaId> = {
             let mut entries = self.inner.entries.lock();
+            // This is set under the same lock as the list is taken, so that no replica is added after it.
             entries.closed = true;
             entries.by_id.keys().copied().collect()
         };
@@ -286,6 +288,7 @@ impl ReplicaRegistryEntry {
         self.fence = claim.generation;
         self.revoke(&why).await;
 
+        // A server that has failed or has another size is reopened, so that the pool checks the replica again.
         let is_usable = |server: &LocalReplicaIoHandler| server.failed().is_none() && server.size() == claim.size;
         if !self.idle_server.as_deref().is_some_and(is_usable) {
             // The file must be closed first.
@@ -307,6 +310,8 @@ impl ReplicaRegistryEntry {
             self.shared.record_write(seen);
         }
         if seen < claim.generation {
+            // The generation must be durable before its first write, or a restart would admit the previous owner again
+            // (safety rule 4).
             self.raise_fence(claim).await?;
         }
         Ok(())
@@ -377,9 +382,11 @@ impl ReplicaRegistryEntry {
     /// Takes the server from the current session, if any, and waits until nothing is in flight.
     async fn revoke(&mut self, why: &ReplicaSessionRevokeReason) {
         if let Some(server) = self.slot.as_ref().and_then(|slot| slot.take(why.clone())) {
+            // It is stored before the wait, so that a caller that gives up leaves the draining to the next one.
             self.idle_server = Some(server);
         }
         if let Some(server) = &mut self.idle_server {
+            // A write of the old session must not land after one of the new session (safety rule 4).
             drain(server).await;
         }
     }

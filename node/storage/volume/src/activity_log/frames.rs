@@ -241,6 +241,7 @@ fn check_file_header(file: &[u8]) -> Result<(), ActivityLogCorruption> {
     if head.magic != FILE_MAGIC || head.crc.get() != crc32fast::hash(without_crc.as_bytes()) {
         return Err(ActivityLogCorruption::BadHeader);
     }
+    // The checksum comes first, so that a damaged header is not mistaken for one of another version.
     if head.version.get() != VERSION {
         return Err(ActivityLogCorruption::Version { found: head.version.get() });
     }

@@ -286,6 +286,8 @@ impl ActivityLog {
         let mut bytes = Vec::new();
         for record in &self.next.records {
             position.records += 1;
+            // No record of this batch may count the batch as stable: a crash before the sync would then look like the
+            // loss of synced data.
             frames::append(record, position.records, self.file.stable as u64, RECORD_LIMIT, &mut bytes).ok()?;
         }
 
@@ -362,6 +364,7 @@ impl ActivityLog {
             }
             ActivityLogJobStatus::Failed => {
                 self.dead = true;
+                // No further job will run, so the waiters of the next batch would wait forever.
                 waiters.append(&mut self.next.waiters);
             }
         }

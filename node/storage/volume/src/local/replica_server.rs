@@ -185,6 +185,7 @@ impl LocalReplicaIoHandler {
             }
             ReplicaOp::Resynced(replica) => {
                 self.check_range(&request.range)?;
+                // If a crash loses this record, the range is only copied again.
                 self.append_lazy(DirtyMapRecord::Resynced(*replica, request.range), tag, done);
             }
             ReplicaOp::RemoveBitmap(replica) => self.append_lazy(DirtyMapRecord::BitmapRemoved(*replica), tag, done),

@@ -152,6 +152,7 @@ pub(crate) async fn drain(server: &mut LocalReplicaIoHandler) {
     let mut done = Vec::new();
     poll_fn(|cx| {
         server.poll(cx, &mut done);
+        // The old session is over or fenced, so nobody waits for these replies.
         done.clear();
         if server.is_idle() { Poll::Ready(()) } else { Poll::Pending }
     })

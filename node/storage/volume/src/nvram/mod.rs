@@ -187,6 +187,7 @@ impl<D: BlockBackend> FirmwareNvram<D> {
 
     /// Passes the front of the queue to the disk. `true` if there was something to pass.
     fn start(&mut self) -> bool {
+        // Later writes wait behind a failed one, because firmware relies on their order.
         if self.in_flight.is_some() || self.retry_at.is_some() {
             return false;
         }
@@ -286,6 +287,7 @@ impl FirmwareNvram {
             if self.queue.is_empty() { Poll::Ready(()) } else { Poll::Pending }
         });
         let saved = tokio::time::timeout(within, saved).await.is_ok();
+        // This runs even after a timeout, so that the writes that did reach the volume are flushed.
         let finished = self.disk.finish(within).await;
         saved && finished
     }
@@ -304,6 +306,7 @@ impl<D: BlockBackend> BlockBackend for FirmwareNvram<D> {
         match operation {
             DiskOp::Read { offset, bytes } => self.complete(tag, self.read(offset, bytes)),
             DiskOp::Write { offset, data, .. } => self.write(tag, offset, data),
+            // The range is checked before `write` does so, because its length decides the size of the buffer.
             DiskOp::WriteZeroes { offset, bytes, .. } => match check_range(self.content.len() as u64, offset, bytes) {
                 Ok(()) => {
                     let zeroes = vec![0; usize::try_from(bytes).expect("within the content")];

@@ -93,6 +93,7 @@ impl TpmSaveTask {
             // An idle drive is polled, so that it accepts a new volume and that volume maintains its replicas.
             tokio::select! {
                 biased;
+                // This comes before `stop`, so that a state that arrived just before it is still saved.
                 Ok(()) = self.newest.changed() => {}
                 () = stop.cancelled() => return true,
                 () = poll_idle(drive) => {}

@@ -160,6 +160,7 @@ impl ReplicaFrameHeader for ReplicaRequestHeader {
     fn read(self, data: Vec<ReadSegment>, body: &[u8]) -> Result<ReplicaRequest, MalformedReplicaFrame> {
         let start = self.offset.get();
         let bytes = self.bytes.get();
+        // The decoder does not know the volume's size. The replica checks the range against it.
         let end = start.checked_add(bytes).ok_or(MalformedReplicaFrame("a range that overflows"))?;
         let durable = match self.durable {
             0 => false,
@@ -174,6 +175,7 @@ impl ReplicaFrameHeader for ReplicaRequestHeader {
             ZERO => change(WriteKind::Zero { punch: false }),
             PUNCH => change(WriteKind::Zero { punch: true }),
             TRIM => change(WriteKind::Trim),
+            // The read's tag is not sent: only the writer needs it, to find the data.
             COPY => ReplicaOp::Copy { read: ReplicaOpTag(0) },
             FLUSH => ReplicaOp::Flush,
             SHA256 => ReplicaOp::Digest(RangeDigestAlgorithm::Sha256),
@@ -190,6 +192,8 @@ impl ReplicaFrameHeader for ReplicaRequestHeader {
         if ReadSegment::total_bytes(&data) != written {
             return Err(MalformedReplicaFrame("data length does not match the range"));
         }
+        // These ranges are read into memory (safety rule 20). A write is already limited by its data, and zeroing and
+        // trimming carry none.
         if matches!(self.kind, READ | SHA256 | BLAKE3) && bytes > u64::from(TRANSFER_BYTES_MAX) {
             return Err(MalformedReplicaFrame("a read above the maximum length"));
         }
@@ -317,6 +321,7 @@ impl ReplicaFrameEncoder {
             Ok(data) => data,
             Err(failure) => return self.failure(tag, &failure, out),
         };
+        // A digest needs its own reply type, because the decoder accepts only pieces of whole sectors.
         if let Some(DiskRangeDigest(bytes)) = range_digest::decode(&data) {
             return self.short_reply(DIGEST, tag, &bytes, out);
         }
@@ -511,6 +516,7 @@ fn check_table(table: &[u32], payload_len: usize) -> Result<(), MalformedReplica
     if table.iter().any(|entry| bytes(entry) == 0 || !bytes(entry).is_multiple_of(u64::from(SECTOR_BYTES))) {
         return Err(MalformedReplicaFrame("a segment that is not sector-aligned"));
     }
+    // The header's length does not count pieces of zeros, so its check has not limited them.
     if table.iter().map(bytes).sum::<u64>() > u64::from(TRANSFER_BYTES_MAX) {
         return Err(MalformedReplicaFrame("more bytes than one transfer may have"));
     }

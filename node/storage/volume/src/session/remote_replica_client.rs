@@ -121,9 +121,11 @@ impl RemoteReplica {
     ) -> Result<OpenedReplicaSession<Self>, RemoteReplicaOpenError> {
         let node = to.node;
         let ReplicaClaim { volume, replica, generation, owner, session, size } = *claim;
+        // The owner's node is left out: the server takes it from the link, which authenticates the sender.
         let request = ReplicaOpenRequest { volume, replica, generation, incarnation: owner.incarnation, session, size };
         let header = cbor_record::encode(&request, EncodedSizeLimit::Small).expect("numbers fit");
 
+        // Opening the stream and waiting for the response share one time limit.
         let until = Instant::now() + OPEN_TIMEOUT;
         let streams = endpoint.open(to, REPLICA, Bytes::from(header), PRIORITY, OPEN_TIMEOUT).await;
         let (send, mut recv) = streams.map_err(|cause| RemoteReplicaOpenError::Open { replica, node, cause })?;
@@ -132,6 +134,7 @@ impl RemoteReplica {
             Ok(Err(source)) => return Err(RemoteReplicaOpenError::ConnectionLost { replica, node, source }),
             Err(_) => return Err(RemoteReplicaOpenError::Timeout { replica, node }),
         };
+        // The response carries the replica's whole dirty map, so it has a larger limit than the request.
         let response = cbor_record::decode::<ReplicaOpenResponse>(&encoded, EncodedSizeLimit::State)
             .map_err(|source| RemoteReplicaOpenError::Malformed { replica, node, source })?;
 
@@ -154,6 +157,7 @@ impl RemoteReplica {
                 };
                 Ok(OpenedReplicaSession {
                     client,
+                    // Changed blocks travel in their own field, so that older versions can decode the rest.
                     dirty_map: report.with_changes(changes),
                     boot_id,
                     written_generation: written,
@@ -184,6 +188,7 @@ impl RemoteReplica {
         let Some(expected) = self.open.remove(&reply.tag) else { return Err(ReplicaSessionError::UnknownTag) };
         if let Ok(pieces) = &reply.outcome {
             let read = ReadSegment::total_bytes(pieces);
+            // The volume passes this data on unchecked, to the guest or to another replica.
             if read != expected {
                 return Err(ReplicaSessionError::WrongLength(read, expected));
             }
@@ -230,6 +235,7 @@ impl ReplicaClient for RemoteReplica {
             let sent = frame_writer::send(&mut self.out, cx, &mut self.send).map_err(ReplicaSessionError::Stream);
             // Answers that have arrived still count, even if the stream accepts nothing more.
             let received = self.receive(cx, done);
+            // The receive error wins, because it may carry the peer's reason for closing the session.
             self.error = received.err().or(sent.err());
         }
 
@@ -254,6 +260,7 @@ async fn read_response(recv: &mut RecvStream) -> Result<Vec<u8>, PeerLinkStreamE
 
     // Read as it arrives: the announced length reserves no memory.
     let mut body = Vec::new();
+    // A response above the limit is cut short here and fails to decode (safety rule 20).
     while body.len() < bytes.min(EncodedSizeLimit::State.bytes()) {
         let chunk = recv.read_chunk(bytes - body.len()).await?.ok_or(PeerLinkStreamError::Ended)?;
         body.extend_from_slice(&chunk);

@@ -168,6 +168,7 @@ impl ReplicaServerSession {
     }
 
     fn has_capacity(&self) -> bool {
+        // Unsent replies count too, or a peer that never reads them could exhaust the memory (safety rule 20).
         self.in_flight.len() < REQUESTS_IN_FLIGHT_MAX && self.bytes + self.out.bytes() < BYTES_IN_FLIGHT_MAX
     }
 
@@ -196,6 +197,7 @@ impl ReplicaServerSession {
         let read_bytes = if is_read { request.range.end - request.range.start } else { 0 };
         let written_bytes = ReadSegment::total_bytes(&request.data);
         let bytes = usize::try_from(written_bytes + read_bytes).unwrap_or(BYTES_IN_FLIGHT_MAX);
+        // Two requests with one tag would get ambiguous replies, and count as one against the limit.
         if self.in_flight.insert(request.tag, bytes).is_some() {
             return Err(ReplicaSessionEndReason::Malformed(format!("duplicate request tag {}", request.tag.0)));
         }

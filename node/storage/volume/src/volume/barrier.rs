@@ -249,6 +249,7 @@ impl Barrier {
             blocked.push(BlockedRequest {
                 range: request.range.clone(),
                 is_write: request.kind.is_write(),
+                // The last chunk may reach past the end of the volume, where a read would fail.
                 first_closed: run.start..run.end.min(size),
             });
         }
@@ -361,6 +362,7 @@ impl Volume {
             return Err(BarrierError::NotInUse);
         }
         let barrier = match &mut self.barrier {
+            // The handle of an earlier barrier must not open chunks of its successor.
             Some(barrier) if barrier.id == id => barrier,
             Some(_) | None => return Err(BarrierError::Lifted),
         };

@@ -319,6 +319,7 @@ impl Volume {
         if self.mirror.is_sealed() {
             self.apply(MirrorInput::Finish);
         }
+        // A volume that was handed over or has stopped can no longer write to its replicas.
         if self.peers.suspended || self.stopped.is_some() || self.settled == Some(true) {
             return false;
         }

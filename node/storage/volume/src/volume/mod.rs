@@ -153,6 +153,7 @@ impl Volume {
 
     fn apply(&mut self, event: MirrorInput) {
         if self.comparison.is_some() {
+            // Any new session may be with an older node that lacks BLAKE3, so the choice is made for each event.
             self.mirror.set_hash(self.peers.hash());
         }
         let effects = self.mirror.on(self.now(), event);
@@ -166,6 +167,7 @@ impl Volume {
             MirrorEffect::Submit { replica, tag, request, op, range } => {
                 let data = self.prepare_request(replica, tag, request, &op, &range);
                 if let Err(failure) = self.peers.submit(replica, ReplicaRequest { tag, op, range, data }) {
+                    // The failure is queued, so that the mirror's remaining effects run before its next event.
                     self.events.push_back(MirrorInput::ReplicaOpDone { tag, outcome: Err(failure) });
                 }
             }
@@ -199,6 +201,7 @@ impl Volume {
             tracing::error!(volume = self.name, %why, "the volume can no longer be used on this node");
         }
         self.stopped = Some(why);
+        // A stopped volume cannot flush, so a caller that waits for that must not wait any longer.
         self.on_finished(false);
         // Dropping the sender tells the caller.
         self.comparison = None;

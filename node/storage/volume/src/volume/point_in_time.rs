@@ -69,6 +69,7 @@ impl Drop for ScratchFile {
     fn drop(&mut self) {
         // Closing it frees its blocks, which can take seconds.
         let file = self.file.take();
+        // If no thread can be started, the closure is dropped and the file is closed here.
         let _ = std::thread::Builder::new().name("close-scratch".into()).spawn(move || drop(file));
     }
 }
@@ -205,6 +206,7 @@ impl Volume {
         &mut self,
         PointInTimeRequest { id, base, targets, unit_bytes, mut extra_chunks }: PointInTimeRequest,
     ) -> Option<(VolumeChunkSet, InstalledBarrier)> {
+        // A volume has one barrier. Replacing that of a restore would expose missing data (safety rule 33).
         if self.is_closed_to_new_work() || self.is_restoring() {
             return None;
         }

@@ -95,6 +95,7 @@ impl ReplicaConnections {
     pub(super) fn end_epoch(&mut self, replicas: &[ReplicaId], epoch: Option<EpochBoundary>) -> Vec<ReplicaId> {
         for previous in self.rollback_replicas() {
             if !replicas.contains(&previous) {
+                // This replica gets no further epochs, so it would otherwise keep old data without end.
                 self.set_epoch(previous, None);
             }
         }
@@ -225,6 +226,7 @@ impl ReplicaConnections {
     pub(super) fn disconnect(&mut self, replica: ReplicaId, reason: &str) {
         if let Some(peer) = self.all.get_mut(&replica) {
             peer.client = None;
+            // An error that is already recorded says more than this general reason.
             peer.last_error.get_or_insert_with(|| reason.to_owned());
         }
     }

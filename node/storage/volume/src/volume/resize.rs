@@ -61,6 +61,7 @@ impl Volume {
     pub(super) fn on_probe_reply(&mut self, ReplicaReply { tag, outcome }: &ReplicaReply) {
         let Some(resize) = &mut self.resize else { return };
         if resize.probes.remove(tag).is_some() {
+            // A read past the end has no error of its own, so any failure counts, and a later tick probes again.
             resize.too_short |= outcome.is_err();
             self.try_finish_resize();
         }
@@ -77,6 +78,7 @@ impl Volume {
     fn try_finish_resize(&mut self) {
         let is_done = |resize: &mut PendingVolumeResize| resize.probes.is_empty() && !resize.too_short;
         let Some(PendingVolumeResize { size, done, .. }) = self.resize.take_if(is_done) else { return };
+        // A late request for a smaller size must not shrink the volume.
         self.size = self.size.max(size);
         self.apply(MirrorInput::Grown(size));
         tracing::info!(volume = self.name, size, "the volume was grown online");

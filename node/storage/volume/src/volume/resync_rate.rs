@@ -122,11 +122,13 @@ impl ResyncThrottle {
             let kept_percent = (SHARED_PERCENT * 100 / busy_percent).max(50);
             self.rate = self.rate / 100 * kept_percent;
         } else if busy_percent > 0 {
+            // Only a tick with copying raises the rate: an idle one says nothing about the capacity.
             self.rate = self.rate / 4 * 5;
         }
         let floor = if is_guest_active { BUSY_BYTES_S } else { IDLE_BYTES_S };
         self.rate = self.rate.clamp(floor, BYTES_S_MAX);
 
+        // A user's limit comes last, because it may be below the floor.
         let rate = self.limit.map_or(self.rate, |limit| limit.min(self.rate));
         rate.saturating_mul(elapsed_ms.min(CREDIT_MS_MAX)) / 1_000
     }

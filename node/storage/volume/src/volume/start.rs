@@ -175,6 +175,7 @@ impl Volume {
         for id in &replicas {
             let is_complete = resync.missing.get(id).is_some_and(VolumeChunkSet::is_empty);
             match sessions.connected.remove(id) {
+                // A member that may differ from the authority has to leave the set first (safety rule 14).
                 Some(ConnectedReplica { client, boot_id, .. }) if members.contains(id) && is_complete => {
                     volume.peers.attach(*id, client, boot_id);
                 }
@@ -190,6 +191,7 @@ impl Volume {
 
         volume.events.extend(resync.removed.iter().map(|gone| MirrorInput::Removed { replica: *gone }));
         volume.events.extend(retiring.into_iter().map(|replica| MirrorInput::Release { replica }));
+        // Otherwise the handle would show no replicas until the first tick.
         volume.publish();
         Ok((volume, handle))
     }
@@ -211,6 +213,7 @@ impl Volume {
             generation,
             mirror,
             peers,
+            // The mirror was built from the set that `start` marked as seen, so only later changes are news.
             set: WatchStream::from_changes(set),
             control,
             status,
