@@ -103,7 +103,7 @@ pub enum ConsensusStartError {
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterBootstrapError {
     /// The proposal is not a [`Command::Bootstrap`].
-    #[error("only a `Found` proposal can bootstrap a cluster")]
+    #[error("only a `Bootstrap` proposal can bootstrap a cluster")]
     WrongCommand,
     /// The consensus layer has stopped.
     #[error("the consensus layer has stopped: {0}")]

@@ -1,7 +1,6 @@
 //! The database of the log and the snapshots: tables, format, reads, and the single transaction for all changes.
 //!
-//! Reads happen on the caller's thread: redb serves them from its cache or the page cache, from a consistent version of
-//! the tables, and never waits for the writer. Changes go through [`writer`](super::writer).
+//! A read may block while a commit waits for the disk. Changes go through [`writer`](super::writer).
 
 use std::{
     fmt,
@@ -390,10 +389,7 @@ fn open_in_directory(directory: &Path, known: Option<RaftStoreId>) -> Result<(Da
     let reserve = Arc::new(RaftLogSpaceReserve::new(directory));
     let backend = PreallocatedRaftLogFile::open(&file, reserve)?;
     let database = builder().create_with_backend(backend).map_err(|error| open_failed(&name, &error))?;
-    let id = prepare(&database, &name, RaftStoreId(rand::random()))?;
-    if known.is_some_and(|known| known != id) {
-        return Err(RaftStoreError::WrongStore { name, found: "it has a different ID" });
-    }
+    let id = prepare(&database, &name, RaftStoreId(rand::random()), known)?;
 
     // The directory's entry must survive a power cut, too.
     std::fs::File::open(directory).and_then(|directory| directory.sync_all()).map_err(directory_failed)?;
@@ -403,12 +399,18 @@ fn open_in_directory(directory: &Path, known: Option<RaftStoreId>) -> Result<(Da
 fn open_in_memory(disk: &Arc<SimulatedLogDisk>) -> Result<(Database, RaftStoreId), RaftStoreError> {
     let name = "in memory";
     let database = builder().create_with_backend(disk.attach()).map_err(|error| open_failed(name, &error))?;
-    let id = prepare(&database, name, RaftStoreId::IN_MEMORY)?;
+    let id = prepare(&database, name, RaftStoreId::IN_MEMORY, None)?;
     Ok((database, id))
 }
 
-/// Creates the tables if they are missing, and reads the store's id; a new store gets `new_id`.
-fn prepare(database: &Database, name: &str, new_id: RaftStoreId) -> Result<RaftStoreId, RaftStoreError> {
+/// Creates the tables if they are missing, and reads the store's id; a new store gets `new_id`. A store that is
+/// not the `known` one is refused before anything in it changes.
+fn prepare(
+    database: &Database,
+    name: &str,
+    new_id: RaftStoreId,
+    known: Option<RaftStoreId>,
+) -> Result<RaftStoreId, RaftStoreError> {
     const WHAT: &str = "preparing the log's tables";
     let transaction = database.begin_write().map_err(|error| io(WHAT, error))?;
     transaction.open_table(LOG).map_err(|error| io(WHAT, error))?;
@@ -425,6 +427,14 @@ fn prepare(database: &Database, name: &str, new_id: RaftStoreId) -> Result<RaftS
     if found < OLDEST_FORMAT {
         return Err(RaftStoreError::Older { name: name.to_owned(), found, known: OLDEST_FORMAT });
     }
+
+    let Ok(id) = <[u8; 16]>::try_from(id).map(RaftStoreId) else {
+        return Err(RaftStoreError::Io { what: WHAT, reason: "its identity is malformed".to_owned() });
+    };
+    if known.is_some_and(|known| known != id) {
+        return Err(RaftStoreError::WrongStore { name: name.to_owned(), found: "it has a different ID" });
+    }
+
     if found < FORMAT {
         let mut metadata = transaction.open_table(METADATA).map_err(|error| io(WHAT, error))?;
         metadata.insert(KEY_FORMAT, FORMAT.to_le_bytes().as_slice()).map_err(|error| io(WHAT, error))?;
@@ -432,11 +442,7 @@ fn prepare(database: &Database, name: &str, new_id: RaftStoreId) -> Result<RaftS
         tracing::info!(log = name, from = found, to = FORMAT, "upgraded the log format; older versions cannot read it");
     }
     transaction.commit().map_err(|error| io(WHAT, error))?;
-
-    match <[u8; 16]>::try_from(id) {
-        Ok(id) => Ok(RaftStoreId(id)),
-        Err(_) => Err(RaftStoreError::Io { what: WHAT, reason: "its identity is malformed".to_owned() }),
-    }
+    Ok(id)
 }
 
 fn get_or_insert(
