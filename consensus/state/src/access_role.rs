@@ -15,7 +15,7 @@ pub enum AccessRole {
 }
 
 impl AccessRole {
-    /// Its name.
+    /// The role in lower case, such as `viewer`.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

@@ -42,7 +42,7 @@ pub struct BackupTaskId(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SecretsId(pub u64);
 
-/// The backup state.
+/// The cluster's backup repositories, jobs and tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backups {
     pub repositories: Table<RepositoryId, BackupRepository>,
@@ -142,7 +142,6 @@ pub struct BackupJob {
 /// The settings of a job. The daemon, which has the parsers, checks the texts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupJobSettings {
-    /// The destination.
     pub repository: RepositoryId,
     /// The VMs to back up.
     pub vms: VmSelection,
@@ -151,7 +150,6 @@ pub struct BackupJobSettings {
     /// The time zone of the schedule and of the retention policy.
     #[serde(rename = "zone")]
     pub time_zone: String,
-    /// The retention policy.
     #[serde(rename = "keep")]
     pub retention: String,
     /// The restore test that follows each backup.

@@ -162,7 +162,6 @@ pub struct FaultInjectionPermission {
     pub until: UnixMs,
     /// The nodes that may have faults.
     pub nodes: BTreeSet<NodeId>,
-    /// The permitted kinds.
     pub kinds: BTreeSet<FaultKind>,
     /// Number of faults that may still begin.
     #[serde(rename = "left")]

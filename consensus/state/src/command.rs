@@ -58,7 +58,6 @@ pub struct Proposal {
     /// The reason why the cluster proposes it without a user. The operation that it starts keeps this.
     #[serde(rename = "trigger", default, skip_serializing_if = "Option::is_none")]
     pub automatic_reason: Option<String>,
-    /// The change.
     pub command: Command,
 }
 
@@ -88,7 +87,6 @@ pub enum Command {
     /// Deleted VMs and volumes.
     #[serde(skip)]
     RecycleBin(RecycleBinCommand),
-    /// Images.
     #[serde(skip)]
     Image(ImageCommand),
     /// The first entry of a cluster's log. Outcome: [`ApplyOutcome::Joined`] with the first node.
@@ -142,7 +140,6 @@ pub enum Command {
     },
     /// A new VM, stopped or to be started, on `home`. Outcome: [`ApplyOutcome::VmCreated`].
     CreateVm {
-        /// The specification.
         spec: VmSpec,
         home: NodeId,
         /// Its desired state: running or stopped.
@@ -220,7 +217,6 @@ pub enum Command {
     #[serde(rename = "SetHealing")]
     #[cfg_attr(test, strum(serialize = "SetHealing"))]
     SetHaOverrides {
-        /// The new settings.
         #[serde(rename = "healing")]
         overrides: HaRestartOverrides,
     },
@@ -319,7 +315,6 @@ pub struct VolumeRollback {
     pub expect: Generation,
     /// The version of the set that the user saw.
     pub version: u64,
-    /// The snapshot.
     #[serde(rename = "to")]
     pub snapshot: VolumeId,
     /// Replicas of the snapshot whose nodes can copy them now.

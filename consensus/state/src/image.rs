@@ -19,7 +19,6 @@ use crate::{
 /// All images.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Images {
-    /// By name.
     #[serde(rename = "named")]
     pub by_name: BTreeMap<String, Arc<Image>>,
     /// The cached copies of their volumes.

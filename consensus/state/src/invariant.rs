@@ -22,7 +22,7 @@ use crate::{
     command::{Command, Proposal, VmCommand, VolumeCommand},
 };
 
-/// A violated rule.
+/// A consistency rule that the cluster state breaks, with the object that breaks it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{rule}: {what}")]
 pub struct InvariantViolation {

@@ -36,7 +36,7 @@ pub const NODES_MAX: usize = 256;
 /// Removed nodes whose names and keys are remembered; the oldest make room for new ones. Ids are never reused even so,
 /// because new ones are above [`crate::ClusterState::last_node_id`].
 pub const REMOVED_NODES_MAX: usize = 256;
-/// VMs.
+/// VMs, those in the recycle bin included. Older feature levels allow fewer.
 pub const VMS_MAX: usize = 8192;
 /// Join tokens, used ones included. Expired ones make room for new ones. All hosts can join within minutes.
 pub const TOKENS_MAX: usize = 2 * NODES_MAX;
@@ -57,7 +57,7 @@ pub const OUTCOMES_MAX: usize = 32_768;
 /// The same below [`LARGE_CLUSTERS_SINCE`], where a later retry counts as a new proposal.
 pub const OUTCOMES_MAX_LEVEL_6: usize = 8192;
 
-/// Pools.
+/// Pools of all nodes together.
 pub const POOLS_MAX: usize = 1024;
 /// Volumes, snapshots included.
 pub const VOLUMES_MAX: usize = 32_768;
@@ -239,7 +239,7 @@ pub const BACKUP_JOB_EARLIER_DUES_MAX: usize = 8;
 /// The time by which a job's last run may be ahead of the leader's clock, in milliseconds. Below that, a new leader
 /// whose clock is behind waits, rather than repeat the run.
 pub const BACKUP_CLOCK_SKEW_MS_MAX: u64 = 60_000;
-/// Backup jobs.
+/// Backup jobs of all repositories together.
 pub const BACKUP_JOBS_MAX: usize = 64;
 /// VMs that a backup job names.
 pub const BACKUP_JOB_VMS_MAX: usize = 4096;
@@ -260,7 +260,7 @@ pub const RESTORE_UNITS_MAX: u64 = 65_536;
 /// Time for which a deleted VM or volume can be undeleted, in milliseconds.
 pub const UNDELETE_MS: u64 = 86_400_000;
 
-/// Images.
+/// Images in the cluster. Their cached copies count towards [`CACHED_IMAGES_MAX`] instead.
 pub const IMAGES_MAX: usize = 256;
 /// Cached copies of their volumes, in all pools together.
 pub const CACHED_IMAGES_MAX: usize = 16_384;

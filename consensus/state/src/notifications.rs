@@ -13,7 +13,7 @@ use crate::backup::SecretsId;
 /// Stands between a problem and its advice, in the text of an open problem.
 pub const ADVICE_SEPARATOR: &str = ". To do: ";
 
-/// The notification state.
+/// The notification channels, and the problems that are still open.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notifications {
     /// The channels, by name.
@@ -40,11 +40,8 @@ pub struct NotifyChannel {
 /// The address of a channel.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NotifyTarget {
-    /// Mail.
     Mail {
-        /// The recipients.
         to: Vec<String>,
-        /// The sender.
         from: String,
         /// The server, as a URL whose scheme selects the encryption.
         server: String,

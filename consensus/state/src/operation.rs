@@ -89,13 +89,10 @@ pub enum OperationKind {
         vm: VmId,
         /// Its name, kept in case the VM is deleted.
         vm_name: String,
-        /// The source node.
         from: NodeId,
-        /// The target node.
         to: NodeId,
         /// The generation for which it was accepted. A VM whose owner changed while it was queued is not migrated.
         generation: Generation,
-        /// The migration options.
         #[serde(rename = "wishes")]
         options: MigrationOptions,
         /// True if the VM was stopped. It stays stopped.

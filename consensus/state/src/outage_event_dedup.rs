@@ -23,7 +23,7 @@ pub enum NodeOrQuorumChange {
     },
 }
 
-/// The recorded observations.
+/// The host failures and quorum losses that already have an event, so that none gets a second one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutageEventDedup {
     /// The nodes whose last event says that they are down.

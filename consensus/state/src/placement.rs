@@ -85,9 +85,7 @@ pub struct PlacementBlocker {
 pub struct VmToPlace<'a> {
     /// Its id; `None` if it is about to be created.
     pub id: Option<VmId>,
-    /// Its specification.
     pub spec: &'a VmSpec,
-    /// Its affinity rules.
     pub placement: &'a AffinityRules,
 }
 
@@ -101,9 +99,7 @@ impl<'a> From<&'a Vm> for VmToPlace<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PlannedMigration {
     pub vm: VmId,
-    /// The source node.
     pub from: NodeId,
-    /// The target node.
     pub to: NodeId,
 }
 

@@ -14,12 +14,11 @@ use crate::{
     volume::Volume,
 };
 
-/// The deleted objects.
+/// Deleted VMs and volumes that have not been purged yet.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecycleBin {
     /// VMs, each with the volumes that it had.
     pub vms: Table<VmId, Deleted<Vm>>,
-    /// Volumes.
     pub volumes: IndexedTable<VolumeId, Deleted<Volume>>,
 }
 

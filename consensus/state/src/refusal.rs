@@ -21,16 +21,13 @@ pub enum Refusal {
     #[error("this cluster is {0}")]
     #[serde(rename = "Founding")]
     BootstrapState(String),
-    /// No such node.
     #[error("there is no node {0}; see `pollux node list`")]
     NoSuchNode(String),
-    /// No such VM.
     #[error("there is no VM {0}; see `pollux vm list`")]
     NoSuchVm(String),
     /// No such operation (or it is older than the cluster remembers).
     #[error("there is no operation {0}; see `pollux op list`")]
     NoSuchOperation(OpId),
-    /// No such user.
     #[error("there is no user {0}; see `pollux user list`")]
     NoSuchUser(String),
     /// The role of the proposal's user, or its limits, do not allow it.
@@ -42,7 +39,6 @@ pub enum Refusal {
     /// There is no notification channel of this name.
     #[error("there is no notification channel {0}")]
     NoSuchChannel(String),
-    /// No such image.
     #[error("there is no image called {0}")]
     NoSuchImage(String),
     /// The name is taken.
@@ -67,7 +63,6 @@ pub enum Refusal {
         vm: String,
         /// The value that the proposer knew.
         expected: Generation,
-        /// The current value.
         current: Generation,
         /// The phase of the VM now.
         phase: VmOwnershipPhase,
@@ -109,7 +104,6 @@ pub enum Refusal {
         node: String,
         /// The incarnation that it claims to follow.
         after: Incarnation,
-        /// The current one.
         current: Incarnation,
     },
     /// The VM's phase does not allow it.
@@ -149,10 +143,8 @@ pub enum Refusal {
         /// The reason, with the remedy.
         why: String,
     },
-    /// No such pool.
     #[error("there is no pool {0}; see `pollux pool list`")]
     NoSuchPool(String),
-    /// No such volume.
     #[error("there is no volume {0}; see `pollux volume list`")]
     NoSuchVolume(String),
     /// The volume has no such replica.
@@ -176,7 +168,6 @@ pub enum Refusal {
         volume: String,
         /// The value that the proposer knew.
         expected: Generation,
-        /// The current value.
         current: Generation,
     },
     /// The volume's set is at another version.
@@ -189,7 +180,6 @@ pub enum Refusal {
         volume: String,
         /// The value that the proposer knew.
         expected: u64,
-        /// The current value.
         current: u64,
     },
     /// Only the volume's writer may propose this.

@@ -37,7 +37,6 @@ pub struct Shutdowns {
 pub struct ClusterShutdown {
     /// The proposal that began the current phase. A late proposal about an earlier phase is refused.
     pub id: OpId,
-    /// The current phase.
     pub phase: ShutdownPhase,
 }
 

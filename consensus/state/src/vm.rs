@@ -62,7 +62,7 @@ impl VmPlacementPriority {
     }
 }
 
-/// A hotpluggable device.
+/// A disk, NIC or other resource that can be added to a running guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum HotpluggableDevice {
@@ -115,7 +115,6 @@ impl From<&Vm> for CasGuardedVmSettings {
 pub struct AttachedDisk {
     /// The volume. No other VM has it.
     pub volume: VolumeId,
-    /// Its purpose.
     pub role: DiskRole,
 }
 
@@ -339,7 +338,6 @@ impl PairReplacementNode {
 pub struct TakeoverAwaitingLease {
     /// The pair whose secondary took the VM over.
     pub op: OpId,
-    /// The previous owner.
     #[serde(rename = "from")]
     pub previous_owner: Owner,
     /// The guest certainly never ran at the secondary, and its disks were not written to there: the previous owner's
@@ -361,23 +359,11 @@ pub enum VmOwnershipPhase {
     Running { owner: Owner },
     /// `from` runs it while `to` copies it.
     #[serde(rename = "moving")]
-    Migrating {
-        op: OpId,
-        /// The source.
-        from: Owner,
-        /// The target.
-        to: Owner,
-    },
+    Migrating { op: OpId, from: Owner, to: Owner },
     /// `to` owns it: it has every byte but has not reported yet that the guest runs. `from` keeps its copy, paused and
     /// complete.
     #[serde(rename = "arriving")]
-    SwitchedOver {
-        op: OpId,
-        /// The source.
-        from: Owner,
-        /// The target.
-        to: Owner,
-    },
+    SwitchedOver { op: OpId, from: Owner, to: Owner },
 }
 
 impl VmOwnershipPhase {
@@ -496,7 +482,6 @@ pub struct Vm {
     /// expired, the VM may be started elsewhere (safety rule 6).
     #[serde(rename = "leased", default)]
     pub committed_to_lease: bool,
-    /// Its affinity rules.
     #[serde(default)]
     pub placement: AffinityRules,
     /// The specification for after this run. Only while it has an owner.

@@ -136,7 +136,6 @@ pub struct ReplicaRewindDecision {
 /// A point-in-time copy of a volume, stored as a separate volume. In each pool the two share unchanged data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeSnapshot {
-    /// The volume.
     #[serde(rename = "of")]
     pub source_volume: VolumeId,
     /// Its name, unique among the snapshots of that volume.

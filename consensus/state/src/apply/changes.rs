@@ -29,9 +29,7 @@ pub struct Baseline {
 /// The objects whose nodes may have to act after some entries. Deleted ones are included.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AffectedObjects {
-    /// VMs.
     pub vms: BTreeSet<VmId>,
-    /// Volumes.
     pub volumes: BTreeSet<VolumeId>,
 }
 

@@ -15,7 +15,6 @@ use crate::{
 /// The properties by which VMs are indexed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum VmTerm {
-    /// Its name.
     Name(String),
     /// The address of a connected NIC that it has, or gets at its next start.
     Mac(MacAddr),
@@ -67,7 +66,6 @@ impl Indexed for Vm {
 /// The properties by which volumes are indexed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum VolumeTerm {
-    /// Its name.
     Name(String),
     /// One of its replicas.
     Replica(ReplicaId),

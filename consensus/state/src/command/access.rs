@@ -43,8 +43,9 @@ pub enum AccessCommand {
         /// SHA-256 of the secret in it.
         key: [u8; 32],
     },
-    /// Remove a user.
-    RemoveUser { name: String },
+    RemoveUser {
+        name: String,
+    },
     /// The CA certificate for the nodes' HTTPS APIs. The first one is kept, because user keys pin it.
     #[serde(rename = "OfferAuthority")]
     #[strum(serialize = "OfferAuthority")]

@@ -21,28 +21,35 @@ use crate::{
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, VariantNames)]
 pub enum BackupCommand {
     /// Add a repository that `proposer` has opened.
-    AddRepository { name: String, settings: RepositorySettings },
+    AddRepository {
+        name: String,
+        settings: RepositorySettings,
+    },
     /// Replace the settings of a repository.
     ChangeRepository {
         repository: RepositoryId,
         /// The settings that the proposer saw.
         #[serde(rename = "expect")]
         expected_settings: Box<RepositorySettings>,
-        /// The new ones.
         settings: RepositorySettings,
     },
     /// Forget a repository and its tasks. Its backups stay.
-    RemoveRepository { repository: RepositoryId },
-    /// Create a job.
-    CreateBackupJob { name: String, settings: BackupJobSettings },
+    RemoveRepository {
+        repository: RepositoryId,
+    },
+    CreateBackupJob {
+        name: String,
+        settings: BackupJobSettings,
+    },
     /// Replace the settings of a job.
     ChangeBackupJob {
         job: BackupJobId,
-        /// The new settings.
         settings: BackupJobSettings,
     },
     /// Delete a job and its tasks. Its backups stay.
-    DeleteBackupJob { job: BackupJobId },
+    DeleteBackupJob {
+        job: BackupJobId,
+    },
     /// Queue a backup of each VM of a job, unless an earlier one has not ended.
     BeginBackupRun {
         job: BackupJobId,
@@ -57,7 +64,9 @@ pub enum BackupCommand {
         work: BackupWork,
     },
     /// Queue a failed task again, unless a later one of its series exists.
-    RetryBackupTask { task: BackupTaskId },
+    RetryBackupTask {
+        task: BackupTaskId,
+    },
     /// `proposer` begins an attempt at a task.
     ClaimBackupTask {
         task: BackupTaskId,
@@ -72,7 +81,9 @@ pub enum BackupCommand {
         result: BackupTaskResult,
     },
     /// A user cancels a task.
-    CancelBackupTask { task: BackupTaskId },
+    CancelBackupTask {
+        task: BackupTaskId,
+    },
     /// Like [`crate::Command::CreateVolume`], for a volume whose data comes from a backup.
     RestoreVolume {
         name: String,
@@ -80,7 +91,6 @@ pub enum BackupCommand {
         size: u64,
         /// The pools of its replicas.
         pools: Vec<PoolId>,
-        /// The source.
         restore: VolumeRestore,
     },
     /// The writer of a volume has put these units on stable storage.
@@ -95,10 +105,8 @@ pub enum BackupCommand {
     },
     /// Like [`crate::Command::CreateVm`], but the VM keeps the UUID in its specification.
     RestoreVm {
-        /// The specification.
         spec: Box<VmSpec>,
         home: NodeId,
-        /// Its desired state.
         desired: DesiredVmState,
         /// The VM that was backed up. If that is deleted, the jobs that name it get the new one, too.
         original: Option<VmId>,

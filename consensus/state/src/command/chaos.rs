@@ -20,7 +20,6 @@ pub enum ChaosCommand {
         until: UnixMs,
         /// The nodes that may have faults.
         nodes: BTreeSet<NodeId>,
-        /// The permitted kinds.
         kinds: BTreeSet<FaultKind>,
         /// Number of faults.
         count: u32,

@@ -22,7 +22,6 @@ pub enum ImageCommand {
         volumes: Vec<AttachedDisk>,
         /// A stopped VM, which becomes a template and is deleted. Its other volumes stay.
         vm: Option<VmId>,
-        /// Its notes.
         annotations: Annotations,
         /// The firmware that its disk needs. Not with `vm`.
         #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -30,8 +30,9 @@ pub enum NotifyCommand {
         /// The file in which the proposer has stored it.
         secret: SecretsId,
     },
-    /// Remove a channel.
-    RemoveChannel { name: String },
+    RemoveChannel {
+        name: String,
+    },
     /// The leader reports that problems have begun or ended. Each change becomes one event.
     RecordProblems {
         /// The descriptions of new problems, by key.

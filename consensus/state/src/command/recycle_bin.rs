@@ -39,10 +39,5 @@ pub enum RecycleBinCommand {
         name: String,
     },
     /// Remove objects permanently, if they are in the recycle bin. A VM goes with any of its disks.
-    Purge {
-        /// VMs.
-        vms: Vec<VmId>,
-        /// Volumes.
-        volumes: Vec<VolumeId>,
-    },
+    Purge { vms: Vec<VmId>, volumes: Vec<VolumeId> },
 }

@@ -71,9 +71,7 @@ pub enum VmCommand {
         vm: VmId,
         /// The generation the user saw.
         expect: Generation,
-        /// The target node.
         to: NodeId,
-        /// The migration options.
         #[serde(rename = "wishes")]
         options: MigrationOptions,
         /// Volumes that migrate with it. The others stay where they are and are accessed from the target.
@@ -259,11 +257,7 @@ pub enum VmCommand {
     /// Set the VM's affinity rules. They take effect when it is next started, migrated or balanced.
     #[serde(rename = "Place")]
     #[strum(serialize = "Place")]
-    SetAffinity {
-        vm: VmId,
-        /// The affinity rules.
-        placement: AffinityRules,
-    },
+    SetAffinity { vm: VmId, placement: AffinityRules },
     /// A user changes the VM's specification. The current run keeps the settings that it began with.
     ChangeVm { vm: VmId, change: VmSpecChange },
     /// A user wants the VM to reboot: this run ends and the next begins.

@@ -62,21 +62,25 @@ pub enum VolumeCommand {
         size: u64,
     },
     /// Change the tags of an unattached volume, or the site that manages it.
-    AnnotateVolume { volume: VolumeId, change: crate::annotations::AnnotationChange },
+    AnnotateVolume {
+        volume: VolumeId,
+        change: crate::annotations::AnnotationChange,
+    },
     /// Set the serial number that guests see. No VM may run with the volume.
     SetSerial {
         volume: VolumeId,
         /// The new serial number.
         serial: String,
     },
-    /// Rename a volume.
     RenameVolume {
         volume: VolumeId,
-        /// The new name.
         name: String,
     },
     /// `proposer` created a replica in one of its pools, or found that a failed one works again.
-    ReplicaMade { volume: VolumeId, replica: ReplicaId },
+    ReplicaMade {
+        volume: VolumeId,
+        replica: ReplicaId,
+    },
     /// `proposer` cannot create or use a replica in one of its pools.
     ReplicaFailed {
         volume: VolumeId,
@@ -110,7 +114,6 @@ pub enum VolumeCommand {
         expect: Generation,
         /// The version the operator saw.
         version: u64,
-        /// The responsible operator.
         operator: String,
     },
     /// The writer removes a replica from the set: version + 1. The version rises even if the replica was not in the
@@ -202,7 +205,6 @@ pub enum VolumeCommand {
         generation: Generation,
         /// The version of the set, unchanged throughout the comparison.
         version: u64,
-        /// The result.
         comparison: ReplicaDigestComparison,
     },
     /// Remove the old replica of a storage migration: version + 1. The proposer has waited for the retention time.
