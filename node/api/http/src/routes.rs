@@ -210,7 +210,7 @@ pub(crate) fn error_router(error: ApiError) -> Router {
     Router::new().fallback(move || std::future::ready(ErrorResponse(error.clone())))
 }
 
-/// The OpenAPI document.
+/// Describes all routes, as served at `/v1/openapi.json`. Built on first use.
 pub fn openapi_document() -> &'static Value {
     static DOCUMENT: LazyLock<Value> = LazyLock::new(|| openapi::document(all()));
     &DOCUMENT
