@@ -21,18 +21,10 @@ pub enum OidcError {
     InvalidCaFile,
     /// No response.
     #[error("cannot reach the provider at {url:.200}: {source}")]
-    Unreachable {
-        /// The address.
-        url: String,
-        source: Box<ureq::Error>,
-    },
+    Unreachable { url: String, source: Box<ureq::Error> },
     /// An unexpected response.
     #[error("{url:.200} does not respond like an OpenID provider: {why:.200}")]
-    BadResponse {
-        /// The address.
-        url: String,
-        why: String,
-    },
+    BadResponse { url: String, why: String },
     /// The provider has another name than the settings give it.
     #[error("the provider calls itself {0:.200}")]
     OtherIssuer(String),
