@@ -36,7 +36,6 @@ impl fmt::Display for UserRole {
 pub struct UserView {
     /// User name.
     pub name: String,
-    /// Role.
     pub role: UserRole,
     /// Time at which the key was issued.
     pub key_since: u64,
@@ -59,13 +58,12 @@ impl UserView {
     }
 }
 
-/// Add a user.
+/// Request for a new user, with a role and its limits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AddUser {
     /// Unique: 1 to 40 of `a-z 0-9 -`, starting with a letter.
     pub name: String,
-    /// Role.
     pub role: UserRole,
     /// Limits the role to VMs and volumes with one of these tags. What the user creates gets the first by default.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -94,7 +92,6 @@ pub struct SetUserRole {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename = "KeyView")]
 pub struct IssuedUserKeyView {
-    /// The user.
     pub user: UserView,
     /// The key, for the header `Authorization: Bearer KEY`.
     pub key: String,
@@ -124,7 +121,6 @@ pub struct RemoteAccessView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename = "PortView")]
 pub struct HttpsEndpointView {
-    /// The node.
     pub node: String,
     /// Its address, if it is open.
     pub url: Option<String>,
@@ -146,7 +142,6 @@ pub struct ReserveUploadRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename = "UploadView")]
 pub struct UploadedFileView {
-    /// Its id.
     pub id: String,
     /// Its name in requests to the same node, in place of a path.
     pub path: String,

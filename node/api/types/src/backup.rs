@@ -13,7 +13,6 @@ pub const PROOF_TIMEOUT_MS_DEFAULT: u64 = 600_000;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateBackup {
-    /// The VM.
     pub vm: String,
     /// The repository; by default the only writable one.
     #[serde(default)]
@@ -43,7 +42,7 @@ pub struct ProveBackup {
 pub struct RestoreBackup {
     /// The VM's name; by default the one in the backup.
     pub name: Option<String>,
-    /// Its host.
+    /// Name of the node that is to run the restored VM.
     pub node: Option<String>,
     /// The pools for its volumes, as `NODE:POOL`; by default their earlier ones, if those exist.
     pub pools: Vec<String>,
@@ -57,7 +56,6 @@ pub struct RestoreBackup {
 /// A VM that was created from a backup.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct RestoredVmView {
-    /// The VM.
     pub vm: VmView,
     /// Its volumes. Each has a `restore` until its data is complete.
     pub volumes: Vec<String>,
@@ -70,7 +68,6 @@ pub struct RestoredVmView {
 pub struct BackupView {
     /// Its ID: 16 hexadecimal digits.
     pub id: String,
-    /// Its repository.
     pub repository: String,
     /// The VM's name at that time.
     pub vm: String,
@@ -94,7 +91,6 @@ pub struct BackupView {
 /// A backup with its content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct BackupDetailView {
-    /// The backup.
     pub backup: BackupView,
     /// The VM's definition, as a file for `pollux vm create --file`.
     pub definition: String,
@@ -105,7 +101,6 @@ pub struct BackupDetailView {
 /// A volume in a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct BackupDiskView {
-    /// Its name.
     pub name: String,
     /// Its size, in bytes.
     pub size_bytes: u64,
@@ -156,15 +151,11 @@ pub enum BackupTaskState {
 pub struct BackupTaskView {
     /// Its number.
     pub id: u64,
-    /// Its kind.
     pub kind: BackupTaskKind,
-    /// Its state.
     pub state: BackupTaskState,
     /// A description, such as `the backup of VM web to vault`.
     pub what: String,
-    /// The repository.
     pub repository: String,
-    /// The VM.
     pub vm: Option<String>,
     /// The job that it belongs to.
     pub job: Option<String>,

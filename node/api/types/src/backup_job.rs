@@ -9,11 +9,10 @@ pub const KEEP_DEFAULT: &str = "7d,4w,12m";
 /// The default time after which an unfinished backup is reported, in milliseconds.
 pub const OVERDUE_AFTER_MS_DEFAULT: u64 = 6 * 3_600_000;
 
-/// Create a backup job.
+/// Request to back up a set of VMs on a schedule.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateBackupJob {
-    /// Its name.
     pub name: String,
     /// Its settings. `vms` and `schedule` are required.
     pub settings: SetBackupJob,
@@ -25,7 +24,6 @@ pub struct CreateBackupJob {
 pub struct SetBackupJob {
     /// The destination; by default the only writable repository.
     pub repository: Option<String>,
-    /// The VMs.
     pub vms: Option<BackupJobVms>,
     /// The times of its runs, such as `02:00`, `mon-fri 12:00,22:30` or `every 4h`.
     pub schedule: Option<String>,
@@ -60,14 +58,11 @@ pub struct BackupJobVms {
     pub names: Vec<String>,
 }
 
-/// A backup job.
+/// A schedule on which a set of VMs is backed up to one repository.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct BackupJobView {
-    /// Its name.
     pub name: String,
-    /// The destination.
     pub repository: String,
-    /// The VMs.
     pub vms: BackupJobVms,
     /// The times of its runs.
     pub schedule: String,

@@ -11,7 +11,6 @@ pub const BULK_VMS_MAX: usize = 1024;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BulkAction {
-    /// Tags.
     #[serde(default)]
     pub tags: Vec<String>,
     /// Names of VMs.

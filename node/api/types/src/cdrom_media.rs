@@ -35,7 +35,6 @@ pub struct InsertIso {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename = "EjectDisc", deny_unknown_fields)]
 pub struct EjectIso {
-    /// The volume.
     pub volume: String,
     /// Eject even if the guest has locked the tray.
     #[serde(default)]

@@ -54,7 +54,7 @@ pub enum StorageFaultTarget {
     /// All pools of the node.
     #[default]
     Pools,
-    /// Its log.
+    /// The node's Raft log.
     Log,
 }
 

@@ -13,13 +13,11 @@ pub struct ClusterView {
     pub healthy: bool,
     /// The responding node.
     pub answered_by: String,
-    /// The leader.
     pub leader: Option<String>,
     /// The leader's term.
     pub term: u64,
     /// A majority of the voters has contact with the leader: changes are possible.
     pub quorum: bool,
-    /// The voters.
     pub voters: Vec<String>,
     /// Number of further voters that the cluster can lose and still accept changes; `null` without a quorum.
     #[serde(default)]
@@ -54,7 +52,6 @@ pub struct ClusterView {
     /// What the cluster is doing by itself, or is about to do.
     #[serde(default)]
     pub healing: Vec<crate::HealingTaskView>,
-    /// The racks.
     #[serde(default)]
     pub racks: Vec<crate::RackView>,
     /// Risks that are not problems, each with its remedy.
@@ -75,7 +72,7 @@ pub struct JoinTokenRequest {
     pub witness: bool,
 }
 
-/// A join token.
+/// An expiring secret with which one named node joins the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename = "TokenView")]
 pub struct JoinTokenView {

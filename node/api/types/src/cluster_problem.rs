@@ -24,11 +24,8 @@ pub struct Problem {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(default)]
 pub struct Subjects {
-    /// Nodes.
     pub nodes: Vec<String>,
-    /// VMs.
     pub vms: Vec<String>,
-    /// Volumes.
     pub volumes: Vec<String>,
     /// Pools, as `NODE:POOL`.
     pub pools: Vec<String>,

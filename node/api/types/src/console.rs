@@ -47,7 +47,7 @@ pub enum ConsoleFrame {
     Event(ConsoleEvent),
 }
 
-/// A console event.
+/// A notice about the console session, as opposed to output of the guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "news")]
 pub enum ConsoleEvent {

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// An event.
+/// One numbered entry in the cluster's history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct EventView {
     /// Number of the event; rises by one with each event.

@@ -16,12 +16,10 @@ pub enum ImageKind {
     Template,
 }
 
-/// An image.
+/// A disk, an ISO or a VM template, kept in read-only volumes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct ImageView {
-    /// Its name.
     pub name: String,
-    /// Its kind.
     pub kind: ImageKind,
     /// Size of its first disk, in bytes.
     pub size_bytes: u64,

@@ -128,7 +128,6 @@ pub struct ImportExportJobView {
     pub id: u64,
     /// Direction.
     pub kind: TransferKind,
-    /// The volume.
     pub volume: String,
     /// The VM that is created from the image.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -100,7 +100,6 @@ fn default_blackout_ms() -> u32 {
 /// Result of a dry run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct PreflightView {
-    /// The VM.
     pub vm: String,
     /// The node that runs it, or its home.
     pub from: Option<String>,
@@ -112,7 +111,6 @@ pub struct PreflightView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename = "TargetView")]
 pub struct MigrationDryRunTargetView {
-    /// The node.
     pub node: String,
     /// True if there are no blockers.
     pub fits: bool,

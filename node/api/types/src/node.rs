@@ -48,12 +48,11 @@ pub enum RaftLogHealthView {
     Unknown,
 }
 
-/// A node.
+/// A member of the cluster, with its address, role and status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct NodeView {
     /// Its number, never reused.
     pub id: u64,
-    /// Its name.
     pub name: String,
     /// Address of its daemon.
     pub address: String,
@@ -113,7 +112,6 @@ pub struct NodeView {
     /// Labels for affinity rules.
     #[serde(default)]
     pub labels: Vec<String>,
-    /// Its rack.
     #[serde(default)]
     pub rack: Option<String>,
     /// Its network links besides `address`.

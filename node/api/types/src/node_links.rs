@@ -33,7 +33,6 @@ pub struct AddNodeLink {
 /// An additional link of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct NodeLinkView {
-    /// Its number.
     pub number: u8,
     /// The node's address on it.
     pub address: String,

@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AddNotifyChannel {
-    /// Its name.
     pub name: String,
     /// The recipients.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -52,7 +51,6 @@ impl std::fmt::Debug for AddNotifyChannel {
 /// A notification channel, without its secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct NotifyChannelView {
-    /// Its name.
     pub name: String,
     /// The recipients; empty for a webhook.
     pub mail: Vec<String>,
@@ -85,7 +83,6 @@ pub struct NotificationMessage {
 /// One thing that has happened.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct NotificationItem {
-    /// Kind.
     pub kind: NotificationKind,
     /// Number of its event, by which a receiver can recognize a repeated delivery; `null`: it has none.
     pub event: Option<u64>,

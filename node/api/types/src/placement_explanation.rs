@@ -11,7 +11,6 @@ pub const RECENT_EVENTS_MAX: usize = 5;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename = "WhyView")]
 pub struct PlacementExplanationView {
-    /// The VM.
     pub vm: VmView,
     /// Event that placed or stopped the VM; `null` if the cluster does not keep it any more.
     pub because: Option<EventView>,
@@ -35,7 +34,6 @@ pub struct PlacementExplanationView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename = "PlaceView")]
 pub struct PlacementCandidateView {
-    /// The node.
     pub node: String,
     /// True if the node owns the VM.
     pub here: bool,

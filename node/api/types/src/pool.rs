@@ -20,13 +20,11 @@ pub enum PoolState {
 pub struct PoolView {
     /// Full name, as `NODE:POOL`.
     pub place: String,
-    /// Its node.
     pub node: String,
     /// Its name on that node.
     pub name: String,
     /// Path of its directory or device on that node.
     pub path: String,
-    /// State.
     pub state: PoolState,
     /// Reason for a fault or an unknown state, or a warning.
     pub why: Option<String>,

@@ -142,11 +142,10 @@ pub struct LockstepPreflight {
     pub no_forecast: Option<String>,
 }
 
-/// A candidate secondary.
+/// A node, and whether it could hold the VM's lockstep secondary.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename = "BesideView")]
 pub struct SecondaryCandidateView {
-    /// The node.
     pub node: String,
     /// True if there are no blockers.
     pub fits: bool,

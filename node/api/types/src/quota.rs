@@ -23,7 +23,6 @@ pub struct SetQuota {
 /// A quota, and how much of it is used.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct QuotaView {
-    /// Its tag.
     pub tag: String,
     /// As in [`SetQuota`]; `null` is no limit.
     pub vcpus: Option<u64>,

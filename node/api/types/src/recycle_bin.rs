@@ -5,9 +5,7 @@ use serde::{Deserialize, Serialize};
 /// The deleted objects, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct RecycleBinView {
-    /// VMs.
     pub vms: Vec<DeletedView>,
-    /// Volumes.
     pub volumes: Vec<DeletedView>,
 }
 

@@ -63,7 +63,6 @@ pub struct VerificationView {
     pub id: String,
     /// The node that runs it.
     pub node: String,
-    /// The volume.
     pub volume: String,
     /// True if differences are repaired.
     pub repair: bool,

@@ -22,7 +22,6 @@ impl fmt::Debug for SecretText {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AddRepository {
-    /// Its name.
     pub name: String,
     /// Its settings. `location` is required.
     pub settings: SetRepository,
@@ -66,7 +65,6 @@ pub struct RemoveRepository {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ConfirmRepositoryKey {
-    /// The key.
     pub key: SecretText,
 }
 
@@ -81,7 +79,6 @@ pub struct VerifyRepository {
 /// A repository, without its secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct RepositoryView {
-    /// Its name.
     pub name: String,
     /// Its location, in restic's syntax.
     pub location: String,
@@ -106,9 +103,7 @@ pub struct RepositoryView {
 /// A repository that every host has tried to open.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct RepositoryCheckView {
-    /// The repository.
     pub repository: RepositoryView,
-    /// The hosts.
     pub hosts: Vec<RepositoryHostCheck>,
     /// The recovery key, if the request has created the repository.
     pub recovery_key: Option<SecretText>,
@@ -149,7 +144,6 @@ pub struct RepositoryHostCheck {
 /// All that is needed to restore from a repository, besides access to its storage.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct RecoverySheetView {
-    /// The repository's name.
     pub repository: String,
     /// Its location, in restic's syntax.
     pub location: String,

@@ -23,7 +23,6 @@ pub struct DrainNode {
 /// State of a node that is being drained, or is drained.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct DrainView {
-    /// The operation.
     #[serde(default)]
     pub operation: String,
     /// Time at which it began.
@@ -145,7 +144,6 @@ pub struct LoadBalancePlanView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename = "BalanceStep")]
 pub struct PlannedBalanceMigration {
-    /// The VM.
     pub vm: String,
     /// Current node.
     pub from: String,

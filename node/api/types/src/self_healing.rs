@@ -37,15 +37,12 @@ pub struct ClusterSettingsView {
 /// Something that the cluster is doing by itself, or is about to do.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct HealingTaskView {
-    /// State.
     pub state: HealingTaskState,
     /// The task, such as `rebuild a replica of volume data`. Its wording may change.
     pub what: String,
     /// The cause or, if it is not running, the reason for that. Its wording may change.
     pub why: String,
-    /// The affected VM.
     pub vm: Option<String>,
-    /// The affected volume.
     pub volume: Option<String>,
     /// The operation, once it has started.
     pub operation: Option<String>,
@@ -78,9 +75,7 @@ pub struct SetNodeRack {
 /// A rack: nodes that may fail together.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct RackView {
-    /// Its name.
     pub name: String,
-    /// Its nodes.
     pub nodes: Vec<String>,
     /// What would go wrong if it were lost now; empty: the cluster would survive that.
     pub risks: Vec<String>,

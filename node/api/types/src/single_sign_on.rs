@@ -57,7 +57,6 @@ pub struct GrantGroupRole {
 pub struct GroupRoleView {
     /// The group, as the provider names it.
     pub group: String,
-    /// Their role.
     pub role: UserRole,
     /// The tags to which it is limited.
     pub tags: Vec<String>,
@@ -69,7 +68,6 @@ pub struct GroupRoleView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RevokeGroupRole {
-    /// The group.
     pub group: String,
 }
 

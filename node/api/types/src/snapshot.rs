@@ -20,7 +20,6 @@ pub struct SnapshotRef {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CloneSnapshot {
-    /// The snapshot.
     pub of: SnapshotRef,
     /// Name of the new VM or volume.
     pub to: String,
@@ -30,16 +29,14 @@ pub struct CloneSnapshot {
     pub with_cloud_init: bool,
 }
 
-/// A snapshot.
+/// The content of one or more volumes at one point in time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct SnapshotView {
-    /// Its name.
     pub name: String,
     /// The VM that has its volumes.
     pub vm: Option<String>,
     /// Time at which it was taken, in milliseconds since 1970.
     pub taken: u64,
-    /// Its volumes.
     pub volumes: Vec<SnapshotMemberVolume>,
     /// False if it was never completed: delete it.
     pub usable: bool,

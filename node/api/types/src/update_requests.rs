@@ -41,7 +41,7 @@ pub struct SetVolume {
     pub managed_by: Option<String>,
 }
 
-/// Rename a volume.
+/// Request to give an existing volume another name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RenameVolume {

@@ -61,7 +61,7 @@ pub enum VmRunStateView {
     Unknown,
 }
 
-/// A NIC.
+/// A VM's network interface, and the bridge and VLANs to which it is connected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct NicView {
     /// MAC address; it never changes automatically.
@@ -90,12 +90,11 @@ impl From<NicView> for CreateNic {
     }
 }
 
-/// A VM.
+/// A VM's settings, its desired state and the node that owns it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct VmView {
     /// Its number, never reused.
     pub id: u64,
-    /// Its name.
     pub name: String,
     /// Desired state.
     pub desired: Desired,
@@ -136,7 +135,6 @@ pub struct VmView {
     pub memory_mib: u64,
     /// Number of vCPUs.
     pub vcpus: u32,
-    /// NICs.
     pub nics: Vec<NicView>,
     /// Volumes, in the order of the guest's disks.
     #[serde(default)]
@@ -281,7 +279,7 @@ pub struct VmSerialConsoleLog {
     pub bytes: Vec<u8>,
 }
 
-/// Start a VM.
+/// Request to run a stopped VM, optionally on another node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct StartVm {
@@ -290,7 +288,7 @@ pub struct StartVm {
     pub node: Option<String>,
 }
 
-/// Stop a VM.
+/// Request to shut a guest down, or to cut its power.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct StopVm {

@@ -22,7 +22,6 @@ pub const FILE_BYTES_MAX: u64 = 64 * 1024;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VmSpecFile {
-    /// The VM's name.
     pub name: Option<String>,
     /// Guest memory: MiB, or text with a unit.
     #[serde(default, deserialize_with = "memory")]
@@ -41,7 +40,6 @@ pub struct VmSpecFile {
     pub initrd: Option<String>,
     /// Kernel command line.
     pub append: Option<String>,
-    /// NICs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nic: Vec<CreateNic>,
     /// Volumes, by name; without a kernel the firmware boots from the first.
@@ -101,7 +99,6 @@ pub struct VmSpecFile {
     pub protect: Option<Protection>,
     /// Node that runs it.
     pub node: Option<String>,
-    /// Tags.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tags: Vec<String>,
     /// Free text.

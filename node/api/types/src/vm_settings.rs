@@ -376,7 +376,7 @@ pub struct CreateVm {
     /// Kernel command line.
     #[serde(default)]
     pub append: String,
-    /// NICs.
+    /// Network interfaces, 8 at most.
     #[serde(default)]
     pub nics: Vec<CreateNic>,
     /// Volumes, in the order of the guest's disks.

@@ -47,7 +47,6 @@ pub struct ReplicaView {
     pub place: String,
     /// The pool's node.
     pub node: String,
-    /// State.
     pub state: ReplicaState,
     /// True if it is in the in-sync set of the cluster's log.
     pub in_sync: bool,
@@ -65,7 +64,6 @@ pub struct ReplicaView {
 /// A storage migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct VolumeMoveView {
-    /// The operation.
     pub operation: String,
     /// Source pool, as `NODE:POOL`.
     pub from: String,
@@ -80,25 +78,22 @@ pub struct VolumeMoveView {
 /// The node that has the right to write to a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct WriterView {
-    /// The node.
     pub node: String,
     /// Its use of the volume: `running VM web`, or `importing it`.
     pub doing: String,
 }
 
-/// A volume.
+/// A virtual disk, with its replicas and their health.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct VolumeView {
     /// Its number, never reused.
     pub id: u64,
-    /// Its name.
     pub name: String,
     /// Size in bytes.
     pub size_bytes: u64,
     /// Serial number in the guest: Linux calls the disk `/dev/disk/by-id/virtio-SERIAL`.
     #[serde(default)]
     pub serial: String,
-    /// Health.
     pub health: VolumeHealth,
     /// True if an import into it has not ended: its content is incomplete, and no VM can use it.
     #[serde(default)]
@@ -204,7 +199,6 @@ pub struct GrowVolume {
 /// The progress of a volume's restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct VolumeRestoreView {
-    /// The repository.
     pub repository: String,
     /// The backup's ID.
     pub backup: String,
@@ -229,7 +223,6 @@ pub struct DeleteVolume {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AttachVolume {
-    /// The VM.
     pub vm: String,
     /// Attach it as the first disk, from which the firmware boots.
     #[serde(default)]
