@@ -106,18 +106,10 @@ pub enum LabError {
     },
     /// A program failed.
     #[error("`{command}` failed ({status}): {stderr}")]
-    Command {
-        /// The command line.
-        command: String,
-        /// Its exit status.
-        status: String,
-        /// Its standard error.
-        stderr: String,
-    },
+    Command { command: String, status: String, stderr: String },
     /// A program printed unexpected output.
     #[error("`{command}` printed unexpected output: {output}")]
     BadOutput {
-        /// The command line.
         command: String,
         /// The start of the output.
         output: String,
@@ -127,7 +119,6 @@ pub enum LabError {
     BadState {
         /// The file.
         path: PathBuf,
-        /// The parse error.
         #[source]
         source: serde_json::Error,
     },
@@ -136,7 +127,6 @@ pub enum LabError {
     Io {
         /// The operation, with its object.
         what: String,
-        /// The kernel's error.
         #[source]
         source: io::Error,
     },

@@ -37,9 +37,7 @@ pub struct LabNamespaceHost {
 pub struct LabCommandOutput {
     /// Its exit code; `None` if a signal ended it.
     pub code: Option<i32>,
-    /// Its standard output.
     pub stdout: String,
-    /// Its standard error.
     pub stderr: String,
 }
 

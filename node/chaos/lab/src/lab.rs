@@ -64,7 +64,6 @@ pub struct LabNodeStatus {
     pub name: String,
     /// The address on which its daemon listens.
     pub address: SocketAddrV4,
-    /// Its network namespace.
     pub namespace: String,
     pub dir: PathBuf,
     /// The state of its daemon.
@@ -147,7 +146,7 @@ impl Lab {
         LabTeardownGuard { lab: self }
     }
 
-    /// Its name.
+    /// The name that tells this lab from others on the host.
     #[must_use]
     pub fn name(&self) -> &LabName {
         &self.name
