@@ -30,7 +30,6 @@ const ANSWER_BYTES_MAX: usize = 256;
 /// The figures of one window, or of all.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ProbeBlackoutStats {
-    /// The window's name.
     pub window: String,
     /// Datagrams sent.
     pub sent: u64,

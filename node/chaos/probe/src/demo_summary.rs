@@ -82,7 +82,6 @@ impl LockstepDemoSummary {
 pub struct MedianAndMax {
     /// The middle one; of an even number the mean of the two in the middle.
     pub median: f64,
-    /// The largest.
     pub max: f64,
 }
 

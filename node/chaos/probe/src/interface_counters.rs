@@ -3,7 +3,6 @@
 /// The traffic counters of a network interface.
 #[derive(Clone, Copy, Debug)]
 pub struct InterfaceCounters<'a> {
-    /// The interface's name.
     pub name: &'a str,
     /// Bytes received.
     pub rx_bytes: u64,

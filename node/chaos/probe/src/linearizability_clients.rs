@@ -45,7 +45,6 @@ pub struct LinearizabilityOptions {
 /// The figures of one window, or of all.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinearizabilityReport {
-    /// The window's name.
     pub window: String,
     /// Responses checked.
     pub answers: u64,

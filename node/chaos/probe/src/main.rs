@@ -127,7 +127,7 @@ enum ProbeSubcommand {
     },
     /// Prints the JSON summary line of a demo chapter.
     Summarize {
-        /// The chapter.
+        /// The part of the demo that the reports were measured in.
         #[arg(value_parser = ["migrate", "lockstep"])]
         chapter: String,
         /// File with the output of `blackout`.

@@ -43,7 +43,6 @@ const TABLE_BYTES_MAX: usize = 64 << 10;
 /// The figures of one window, or of all.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct SplitBrainReport {
-    /// The window's name.
     pub window: String,
     /// Nodes that emitted at the same time, at most. 0 if nobody emitted.
     pub owners_max: usize,

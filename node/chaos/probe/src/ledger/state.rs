@@ -17,7 +17,6 @@ use crate::{instrument_interface::TOTAL, longest_gap::milliseconds};
 /// The figures of one window, or of all.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct AckLedgerReport {
-    /// The window's name.
     pub window: String,
     /// Requests acknowledged.
     pub acked: u64,
