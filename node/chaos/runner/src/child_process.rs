@@ -42,9 +42,7 @@ pub enum ChildExitReason {
 pub struct ChildProcessOutput {
     /// The cause of its exit.
     pub end: ChildExitReason,
-    /// Its standard output.
     pub stdout: String,
-    /// Its standard error.
     pub stderr: String,
 }
 

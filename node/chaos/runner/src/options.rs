@@ -81,7 +81,6 @@ pub enum ChaosRunSetupError {
     #[error("cannot read {path}")]
     Unreadable {
         path: PathBuf,
-        /// The kernel's error.
         #[source]
         source: io::Error,
     },

@@ -89,11 +89,10 @@ pub struct OperationResultJson {
     pub report: Option<Report>,
 }
 
-/// `cluster status`.
+/// The parts of the JSON output of `pollux cluster status` that a run reads.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub struct ClusterStatusJson {
     pub id: String,
-    /// The responding node.
     pub answered_by: String,
     /// Nothing is wrong.
     pub healthy: bool,

@@ -88,7 +88,6 @@ pub trait ChaosFaultInjector {
 /// Injects faults into a lab from outside.
 #[derive(Clone, Copy, Debug)]
 pub struct LabInjector<'a> {
-    /// The lab.
     pub testbed: &'a RunningLabTestbed,
     /// Its VMs, as they were right before.
     pub vms: &'a [Vm],

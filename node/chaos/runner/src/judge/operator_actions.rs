@@ -13,7 +13,6 @@ pub struct OperatorAction {
     pub guest: usize,
     /// Start time, relative to the start of the run.
     pub from: Duration,
-    /// Its end.
     pub until: Duration,
     pub outcome: CliRunOutcome,
 }

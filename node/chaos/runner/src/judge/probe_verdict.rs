@@ -16,7 +16,6 @@ use crate::judge::{
 pub struct ProbeReports<'a> {
     /// Requests over TCP.
     pub ledger: Option<&'a AckLedgerReport>,
-    /// Datagrams.
     pub datagrams: Option<&'a ProbeBlackoutStats>,
     /// The nodes that emitted its frames.
     pub owners: Option<&'a SplitBrainReport>,

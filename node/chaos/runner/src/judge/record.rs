@@ -96,7 +96,6 @@ impl OutageLimits {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchedVmRecord {
     pub name: String,
-    /// Its configured protection.
     pub protection: LabGuestProtection,
 }
 

@@ -68,7 +68,7 @@ pub struct ChaosRuleViolation {
     pub todo: String,
 }
 
-/// The verdict with its reasons.
+/// The outcome of a run, with the rules that it broke and how often each rule was checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChaosVerdictWithReasons {
     pub verdict: ChaosVerdict,

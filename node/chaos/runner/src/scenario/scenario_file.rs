@@ -30,7 +30,7 @@ use crate::{
     scenario::site_fault::SiteFault,
 };
 
-/// A scenario file.
+/// A user's script for a chaos run, parsed: the faults, the VMs to watch and the outage limits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScenarioFile {
     /// Seed for what the file leaves open.
@@ -67,7 +67,6 @@ impl ScenarioFile {
 pub struct ScenarioWatchedVm {
     /// Name of the VM behind it.
     pub vm: String,
-    /// Its address.
     pub at: ProbeAddress,
     /// Longest outage before the run stops.
     pub stop: Option<Duration>,

@@ -63,7 +63,6 @@ pub struct VictimResolver<'a> {
 /// The victim of a fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FaultVictim {
-    /// A node.
     Node(String),
     /// The link between two nodes.
     Between(String, String),

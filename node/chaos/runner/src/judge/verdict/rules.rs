@@ -15,7 +15,7 @@ const REPORT: &str = "this is a bug in Pollux: report it, with the directory of 
 /// Advice for an unlucky run.
 const REPEAT: &str = "repeat the run";
 
-/// A rule.
+/// A promise of the cluster against which a chaos run is judged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum VerdictRule {
     /// No VM runs twice.

@@ -8,7 +8,7 @@ use pollux_state::limits::BRIDGE_MAX;
 use super::{ProbeAddress, ScenarioWatchedVm, value_error::ScenarioValueError};
 use crate::lab::guest_definitions::LabGuestProtection;
 
-/// A canary.
+/// A test VM that the run creates on the user's hosts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CanaryVmSpec {
     /// Its protection. There is one canary of each at most.
@@ -24,7 +24,6 @@ pub struct CanaryVmSpec {
 /// An address within its network, such as 192.0.2.30/24.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CanaryAddress {
-    /// The address.
     pub ip: Ipv4Addr,
     /// Length of the network's prefix in bits.
     pub prefix: u8,
