@@ -106,7 +106,6 @@ impl KeptGuestInfo {
 #[derive(Debug, Clone)]
 pub struct GuestLaunchRequest {
     pub vm: VmId,
-    /// The specification.
     pub spec: VmSpec,
     /// The generation for which it is made, for names and logs.
     pub generation: Generation,

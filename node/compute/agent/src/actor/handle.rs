@@ -50,7 +50,6 @@ pub(crate) enum IncomingReplicationStream {
 /// The status of an actor, for the API.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VmActorStatus {
-    /// The current activity.
     pub activity: VmRoleActivityKind,
     /// The generation whose frames may leave this node now.
     pub gate_open_for: Option<Generation>,
