@@ -75,7 +75,6 @@ impl fmt::Display for QemuProcessExit {
 /// Handles that dirty tracking needs.
 #[derive(Debug)]
 pub struct DirtyTrackingHandles {
-    /// The process ID.
     pub pid: i32,
     /// A pidfd of the process.
     pub pidfd: OwnedFd,

@@ -35,7 +35,6 @@ pub enum CgroupThrottleError {
     Group {
         /// The file.
         path: PathBuf,
-        /// The OS error.
         source: io::Error,
     },
 }
