@@ -60,7 +60,6 @@ pub struct ExpectedSourceSession {
     pub vm: VmId,
     /// Its migration or pair.
     pub op: OpId,
-    /// Its owner.
     pub from: Owner,
     /// The generation of that ownership.
     pub generation: Generation,
