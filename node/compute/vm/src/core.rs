@@ -104,7 +104,6 @@ pub enum GuestPreservationStatus {
     /// Not requested, or there is no guest.
     #[default]
     NotRequested,
-    /// In progress.
     InProgress,
     /// The next incarnation will find everything that it needs.
     Done,

@@ -241,7 +241,6 @@ pub enum VmEffect {
     Propose {
         /// Identifies the reply.
         ticket: VmEffectTicket,
-        /// The change.
         command: Box<Command>,
     },
     /// Stop retrying that proposal. It may still be applied.
@@ -255,7 +254,6 @@ pub enum VmEffect {
     /// Source: connect to the target and start dirty tracking. Reply: `PeerReady`, `PeerRefused` or `SessionLost`.
     Connect {
         op: OpId,
-        /// The target.
         to: Owner,
         /// The generation at which the source owns the VM.
         generation: Generation,
@@ -288,12 +286,7 @@ pub enum VmEffect {
     },
 
     /// Target: admit the source's connection for this operation and generation, and no other.
-    AdmitSource {
-        op: OpId,
-        /// The source.
-        from: Owner,
-        generation: Generation,
-    },
+    AdmitSource { op: OpId, from: Owner, generation: Generation },
     /// Target: load the device state into the standby. Reply: `DeviceStateLoaded` or `LoadFailed`.
     LoadDeviceState,
     /// Target: record that the guest may run, before it does. Reply: `CommittedToRun` or `CommitToRunFailed`.
@@ -359,7 +352,6 @@ pub enum VmEffect {
     Demote {
         /// The new pair.
         op: OpId,
-        /// Its owner.
         from: Owner,
         generation: Generation,
     },
@@ -372,7 +364,6 @@ pub enum VmEffect {
     AdmitContinuedPair {
         /// The new pair.
         op: OpId,
-        /// Its owner.
         from: Owner,
         generation: Generation,
     },
@@ -383,7 +374,6 @@ pub enum VmEffect {
     AdmitPair {
         /// The pair.
         op: OpId,
-        /// The owner.
         from: Owner,
         generation: Generation,
     },

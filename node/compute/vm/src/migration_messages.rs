@@ -18,7 +18,6 @@ pub struct ControlStreamHeader {
     pub op: OpId,
     /// The generation at which the source owns it. The receiver refuses any other (safety rule 4).
     pub generation: Generation,
-    /// The source.
     pub from: Owner,
     /// Position in the log at which the source saw the decision; the target catches up with it first.
     pub index: u64,

@@ -45,7 +45,6 @@ pub struct VmRecordForActor {
     pub migration_options: Option<MigrationOptions>,
     /// The failure that the user wants it to survive.
     pub protection: Protection,
-    /// Its lockstep pair.
     pub pair: Option<LockstepPair>,
     /// The node that is to join that pair, or has become the primary and not yet reported the guest running.
     pub successor: Option<PairReplacementNode>,
