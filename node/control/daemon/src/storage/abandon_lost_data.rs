@@ -107,7 +107,6 @@ pub(crate) fn plan_data_loss(
 /// Builds a plan by trying each step on a copy of the state.
 struct AbandonLostDataPlanner<'a> {
     cluster: &'a ClusterHandle,
-    /// The lost node.
     node: NodeId,
     operator: &'a str,
     down: &'a DownNodes,
