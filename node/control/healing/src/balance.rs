@@ -56,9 +56,7 @@ pub enum BalanceMode {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BalanceStep {
     pub vm: VmId,
-    /// The source node.
     pub from: NodeId,
-    /// The target node.
     pub to: NodeId,
     /// The reason, as a sentence.
     pub why: String,

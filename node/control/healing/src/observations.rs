@@ -11,7 +11,6 @@ use pollux_state::{
 /// The leader's view of the cluster at one moment.
 #[derive(Debug, Clone, Default)]
 pub struct Observations {
-    /// The time.
     pub now: UnixMs,
     /// The health of the nodes.
     pub nodes: BTreeMap<NodeId, NodeHealth>,
