@@ -60,7 +60,6 @@ pub struct AutomaticMigration {
     pub vm: VmId,
     /// The node on which it was seen.
     pub from: NodeId,
-    /// The target.
     pub to: NodeId,
     /// The reason.
     pub trigger: String,
@@ -73,7 +72,6 @@ pub struct AutomaticMigration {
 /// Its futures are boxed by hand, because `async_trait` is slow to compile for a type as large as the daemon (ADR
 /// 0044).
 pub trait LeaderContext: Send + Sync {
-    /// Its node.
     fn node(&self) -> NodeId;
 
     /// The log.
