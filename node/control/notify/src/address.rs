@@ -65,7 +65,6 @@ impl MailScheme {
     }
 }
 
-/// A mail server.
 pub(crate) struct MailServer {
     pub(crate) security: MailSecurity,
     pub(crate) host: Host,

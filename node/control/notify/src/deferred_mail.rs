@@ -15,7 +15,6 @@ const MESSAGES_MAX: usize = 32;
 pub struct DeferredMessage {
     /// Those recipients.
     pub recipients: Vec<String>,
-    /// Its content.
     pub items: Vec<NotificationItem>,
     /// The time of the first attempt.
     pub since: u64,
