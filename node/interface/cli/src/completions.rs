@@ -62,7 +62,7 @@ complete -c pollux -n '__pollux_names > /dev/null' -f -a '(__pollux_names)'
 /// Arguments of `completions`.
 #[derive(Debug, Args)]
 pub(crate) struct CompletionsArgs {
-    /// The shell.
+    /// The shell to print a completion script for.
     #[arg(required_unless_present = "names")]
     pub(super) shell: Option<CompletionShell>,
     /// Print the names that can complete this command line.

@@ -141,7 +141,7 @@ pub(crate) struct LabHealArgs {
 pub(crate) struct LabNodeArgs {
     #[command(flatten)]
     lab: LabNameArgs,
-    /// The node's name.
+    /// A node of the lab, such as `n1`.
     node: String,
 }
 
@@ -150,7 +150,7 @@ pub(crate) struct LabNodeArgs {
 pub(crate) struct LabPortArgs {
     #[command(flatten)]
     node: LabNodeArgs,
-    /// The port.
+    /// One of that node's network ports.
     #[arg(value_enum)]
     port: LabPortArg,
 }

@@ -13,7 +13,6 @@ pub(crate) use pollux_display::units::{
 };
 pub(crate) use tables::{list, table};
 
-/// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub(crate) enum OutputFormat {
     /// Human-readable text and tables.

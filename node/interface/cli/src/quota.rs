@@ -28,7 +28,7 @@ pub(crate) enum QuotaSubcommand {
     List,
     /// Remove the quota of a tag.
     Remove {
-        /// The tag.
+        /// The tag whose limits are lifted.
         tag: String,
     },
 }
@@ -41,7 +41,7 @@ struct Limit(Option<u64>);
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("limits").required(true).multiple(true))]
 pub(crate) struct QuotaArgs {
-    /// The tag.
+    /// The tag whose VMs share these limits.
     tag: String,
     /// vCPUs of all its VMs.
     #[arg(long, group = "limits", value_name = "COUNT", value_parser = count_limit)]

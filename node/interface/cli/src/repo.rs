@@ -116,7 +116,6 @@ pub(crate) enum RepoSubcommand {
     },
 }
 
-/// A repository.
 #[derive(Debug, Args)]
 pub(crate) struct RepositoryName {
     /// Name of the repository.

@@ -33,7 +33,7 @@ pub(crate) enum SsoSubcommand {
     Grant {
         /// The group, as the provider names it.
         group: String,
-        /// Their role.
+        /// The role that each member of the group gets.
         #[arg(long, value_enum)]
         role: UserRoleArg,
         #[command(flatten)]
@@ -41,7 +41,7 @@ pub(crate) enum SsoSubcommand {
     },
     /// Take the role from a group. The provider's users have to sign in again.
     Revoke {
-        /// The group.
+        /// The group, as the provider names it.
         group: String,
     },
     /// Show the provider, and the roles of its groups.

@@ -69,7 +69,7 @@ pub(crate) enum UserSubcommand {
         /// Name of the user: 1 to 40 characters of `a-z 0-9 -`, starting with a letter.
         #[arg(value_name = "USER")]
         name: String,
-        /// Their role.
+        /// The role, which decides what the user may see and change.
         #[arg(long, value_enum)]
         role: UserRoleArg,
         #[command(flatten)]
@@ -82,7 +82,7 @@ pub(crate) enum UserSubcommand {
         /// Name of the user.
         #[arg(value_name = "USER")]
         name: String,
-        /// Their role.
+        /// The new role; by default it stays as it is.
         #[arg(long, value_enum, required_unless_present_any = ["tags", "networks", "all_vms", "all_networks"])]
         role: Option<UserRoleArg>,
         #[command(flatten)]

@@ -39,7 +39,6 @@ pub(crate) enum JobSubcommand {
     Delete(JobName),
 }
 
-/// A job.
 #[derive(Debug, Args)]
 pub(crate) struct JobName {
     /// Name of the job.

@@ -38,7 +38,7 @@ pub(crate) struct RestoreArgs {
     /// Start it at once, and return while its data arrives.
     #[arg(long)]
     start: bool,
-    /// Its host.
+    /// Node that is to run the restored VM.
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
     /// A pool for its volumes; repeat it for more replicas. By default their earlier pools, or else the two with the

@@ -85,7 +85,7 @@ pub(crate) struct ChaosInjectArgs {
     /// The node; for `kill-vm`, the VM.
     #[arg(value_name = "NODE|VM")]
     victim: String,
-    /// The fault.
+    /// The kind of failure to inject.
     #[arg(value_enum, value_name = "FAULT")]
     fault: FaultKindArg,
     /// Duration, from 1s to 10m. `kill-vm`, `restart` and `reset` are instantaneous.

@@ -40,7 +40,7 @@ pub(crate) enum LinkSubcommand {
     Remove {
         /// Name of the node.
         name: String,
-        /// The link's number.
+        /// The link's number, 1 to 3, as `node link list` shows it.
         number: u8,
     },
 }

@@ -16,7 +16,7 @@ The VM must have started with --max-vcpus or --max-memory. A Linux guest has to 
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("size").args(["vcpus", "memory"]).required(true).multiple(true))]
 pub(crate) struct GrowVmArgs {
-    /// The VM.
+    /// Name of the VM to give more vCPUs or memory.
     name: String,
     /// New number of vCPUs.
     #[arg(long, value_name = "COUNT")]

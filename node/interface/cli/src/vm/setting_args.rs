@@ -172,7 +172,7 @@ pub(super) fn yes_or_no(text: &str) -> Result<bool, CliError> {
 pub(crate) enum FirmwareKind {
     /// QEMU's BIOS, SeaBIOS. `vm create --windows` turns it into UEFI.
     Bios,
-    /// UEFI.
+    /// UEFI, from the host's OVMF package.
     Uefi,
     /// The same BIOS, also with --windows.
     Seabios,

@@ -25,7 +25,7 @@ deletes its replica. If there is any hope for that host, repair it instead, or c
 /// Arguments of `volume accept`.
 #[derive(Debug, Args)]
 pub(crate) struct AcceptStaleReplicaArgs {
-    /// The volume's name.
+    /// Name of the volume that is to continue with a stale replica.
     name: String,
     /// The replica to continue with.
     #[arg(long, value_name = "NODE:POOL")]
