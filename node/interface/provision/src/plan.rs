@@ -83,7 +83,6 @@ pub enum Replaced {
     Image(String),
     /// The volume of this name.
     Volume(String),
-    /// A VM.
     Vm(Box<ReplacedVm>),
 }
 

@@ -9,13 +9,9 @@ use pollux_api::{CloudInit, SetBackupJob, vm_file::VmSpecFile};
 pub struct Site {
     /// Recorded in the objects that it creates. Empty: nothing is recorded, so nothing can be pruned.
     pub name: String,
-    /// Images.
     pub images: BTreeMap<String, ImageResource>,
-    /// Volumes.
     pub volumes: BTreeMap<String, VolumeResource>,
-    /// VMs.
     pub vms: BTreeMap<String, VmResource>,
-    /// Backup jobs.
     pub backup_jobs: BTreeMap<String, SetBackupJob>,
 }
 
@@ -30,7 +26,7 @@ pub struct ImageResource {
     pub notes: String,
 }
 
-/// A volume.
+/// The size and pools that a site asks for a volume to have.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VolumeResource {
     /// Its size, in bytes. It can only grow.
@@ -39,7 +35,7 @@ pub struct VolumeResource {
     pub pools: Vec<String>,
 }
 
-/// A VM.
+/// The settings that a site asks for a VM to have, and how to create it if it is missing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VmResource {
     /// Its settings. `start` is enforced if it is given; otherwise only a new VM is started.

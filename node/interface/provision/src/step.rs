@@ -7,13 +7,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ResourceKind {
-    /// An image.
     Image,
-    /// A volume.
     Volume,
-    /// A VM.
     Vm,
-    /// A backup job.
     BackupJob,
 }
 
@@ -32,7 +28,6 @@ pub enum Action {
 /// The change of one object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
-    /// The object's kind.
     pub kind: ResourceKind,
     pub name: String,
     /// The kind of change.
