@@ -31,7 +31,6 @@ pub struct ClusterOverview {
     pub backup_jobs: Vec<BackupJobView>,
     /// Running and recent operations.
     pub operations: Vec<OperationView>,
-    /// The latest usage.
     pub usage: UsageView,
     /// The nodes' HTTPS endpoints.
     pub ports: Vec<HttpsEndpointView>,
