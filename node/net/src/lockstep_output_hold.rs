@@ -17,7 +17,6 @@ const HELD_BYTES_MAX: u64 = 128 << 20;
 pub struct OutputHoldBuffer {
     frames: VecDeque<HeldFrame>,
     bytes: u64,
-    /// The current epoch.
     epoch: u64,
 }
 

@@ -49,7 +49,6 @@ pub(crate) struct TapStatus {
 /// The result of checking a TAP's attachment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TapAttachmentStatus {
-    /// On a bridge.
     OnBridge,
     /// On no bridge, or in other VLANs than its own; it has been restored.
     BackOnBridge,
