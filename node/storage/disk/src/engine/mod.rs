@@ -108,7 +108,6 @@ pub enum IoEngineKind {
     Best,
     /// io_uring only.
     Ring,
-    /// Threads.
     Threads,
     /// Direct I/O if the kernel and the disk support it; otherwise as `Best`.
     Direct,

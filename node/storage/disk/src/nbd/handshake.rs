@@ -28,7 +28,6 @@ const _: () =
     assert!(OPTION_HEADER_BYTES + OPTION_BYTES_MAX <= super::decoder::INBOX_BYTES, "an option fits the inbox");
 const _: () = assert!(OPTION_BYTES_MAX > 2 * STRING_BYTES_MAX, "a name and a query fit an option");
 
-/// The negotiated options.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct NbdNegotiatedOptions {
     /// Replies are structured.

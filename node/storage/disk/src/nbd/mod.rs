@@ -60,10 +60,7 @@ pub enum NbdProtocolError {
     OptionMagic,
     /// It sends too many options.
     #[error("the client sent more than {max} options")]
-    TooManyOptions {
-        /// The limit.
-        max: usize,
-    },
+    TooManyOptions { max: usize },
     /// It asked for an unknown export by an old option, which has no way to refuse.
     #[error("the client requested unknown export '{name}'")]
     UnknownExport {

@@ -71,12 +71,7 @@ pub enum ReplicaCreateError {
     Exists { pool: PathBuf, name: String },
     /// The file system does not support files of this size.
     #[error("{}", too_large(.pool, *.size, *.max))]
-    TooLarge {
-        pool: PathBuf,
-        size: u64,
-        /// The maximum size.
-        max: u64,
-    },
+    TooLarge { pool: PathBuf, size: u64, max: u64 },
     /// The file system has no space for another file.
     #[error("a replica '{name}' of {size} bytes does not fit the pool '{}'", .pool.display())]
     NoSpace { pool: PathBuf, name: String, size: u64 },

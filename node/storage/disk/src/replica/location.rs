@@ -45,7 +45,6 @@ impl ReplicaLocation {
         ReplicaOpenError::NotAReplica { pool, name, what }
     }
 
-    /// Opens its directory.
     pub(super) fn open_directory(&self) -> Result<OwnedFd, ReplicaOpenError> {
         let (pool, name) = self.names();
         // This keeps the name from leading out of the pool, or to a replica that is being created or removed.

@@ -156,7 +156,7 @@ impl Pool {
         Ok(pool)
     }
 
-    /// Its path.
+    /// The directory that holds the pool's replicas.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
