@@ -78,7 +78,6 @@ pub enum ImageConvertError {
     /// The program.
     #[error(transparent)]
     Tool(#[from] QemuImgError),
-    /// A disk.
     #[error(transparent)]
     Disk(#[from] DiskError),
     /// The volume is smaller than the disk in the image.
@@ -91,10 +90,7 @@ pub enum ImageConvertError {
     },
     /// The image has more data than the limit allows.
     #[error("the image holds more than the allowed {max} bytes of data; it may have been crafted to fill pools")]
-    TooMuchData {
-        /// The limit.
-        max: u64,
-    },
+    TooMuchData { max: u64 },
     /// A compressed image does not fit into the temporary directory.
     #[error(
         "{} does not fit into {} when it is unpacked; set TMPDIR to a directory with more free space",

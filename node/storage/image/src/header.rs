@@ -198,10 +198,7 @@ pub enum ImageRefusal {
     ExternalFiles,
     /// It consists of too many files.
     #[error("it consists of more than {max} files; merge them on the source system, or delete its snapshots")]
-    TooManyFiles {
-        /// The limit.
-        max: usize,
-    },
+    TooManyFiles { max: usize },
     /// A chain leads back to it, or it is listed as several sparse extents.
     #[error("it occurs twice among the files of its disk; repair the disk on the source system")]
     RepeatedFile,
@@ -222,10 +219,7 @@ pub enum ImageRefusal {
     AmbiguousFormat,
     /// It is compressed, and its content is too large.
     #[error("it unpacks to more than {max} bytes, which exceeds the limit for its disk")]
-    UnpacksTooLarge {
-        /// The limit.
-        max: u64,
-    },
+    UnpacksTooLarge { max: u64 },
     /// The program that unpacks it is not installed.
     #[error("it is compressed; install the package {package}, or unpack it first")]
     MissingProgram {
@@ -246,11 +240,7 @@ pub enum ImageRefusal {
     UnknownFeatures { format: DiskImageFormat },
     /// The disk in it is too large.
     #[error("its virtual size of {size} bytes exceeds the limit of {max}")]
-    TooLarge {
-        size: u64,
-        /// The limit.
-        max: u64,
-    },
+    TooLarge { size: u64, max: u64 },
     /// There is nothing in it.
     #[error("its virtual size is zero")]
     Empty,

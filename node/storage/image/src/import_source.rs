@@ -60,7 +60,6 @@ pub enum ImportSourceError {
     #[error("{} cannot be used as a disk: {refused}", .path.display())]
     Refused {
         path: PathBuf,
-        /// The refusal.
         #[source]
         refused: ImageRefusal,
     },

@@ -43,7 +43,6 @@ const FILES_MAX: usize = 200;
 #[derive(Debug, Clone)]
 pub struct NamedFile {
     pub path: PathBuf,
-    /// Its content.
     pub data: FileSlice,
 }
 

@@ -39,9 +39,7 @@ const DESCRIPTORS: u32 = 1024;
 /// The user that it runs as.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QemuImgSandboxUser {
-    /// The user ID.
     pub uid: u32,
-    /// The group ID.
     pub gid: u32,
 }
 

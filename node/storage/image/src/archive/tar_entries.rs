@@ -26,7 +26,6 @@ const NAME_CHARS_MAX: usize = 1024;
 pub struct ArchiveEntry {
     /// Its path, without `./` and backslashes.
     pub name: String,
-    /// Its content.
     pub data: FileSlice,
 }
 
