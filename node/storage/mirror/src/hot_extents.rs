@@ -33,7 +33,6 @@ impl HotExtents {
         ExtentSet::indices(range).filter(|extent| !self.hot.contains_key(extent)).count()
     }
 
-    /// A change begins.
     pub(crate) fn begin_change(&mut self, range: &Range<u64>) {
         for extent in ExtentSet::indices(range) {
             self.hot.entry(extent).or_default().in_flight += 1;

@@ -36,7 +36,6 @@ pub enum MirrorInput {
     ReplicaOpDone {
         /// The tag from [`MirrorEffect::Submit`].
         tag: ReplicaOpTag,
-        /// The result.
         outcome: Result<(), ReplicaOpError>,
     },
     /// The session with a replica has ended: none of its open requests will be answered.
@@ -252,6 +251,5 @@ pub struct ReplicaStatus {
     pub replica: ReplicaId,
     /// It is in the set, and has not failed.
     pub healthy: bool,
-    /// The missing bytes.
     pub missing_bytes: u64,
 }

@@ -39,7 +39,6 @@ const WRITE_BLOCK_ATTEMPTS: u32 = 8;
 /// A comparison in progress.
 #[derive(Debug)]
 pub(super) struct ReplicaCompareState {
-    /// The remaining range.
     remaining: Range<u64>,
     authoritative_replica: ReplicaId,
     repair: bool,
