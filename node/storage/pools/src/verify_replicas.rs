@@ -41,11 +41,9 @@ pub enum VolumeVerifyStep {
 /// The result of a verification.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VolumeVerifyResult {
-    /// The authoritative replica.
     pub authoritative_replica: ReplicaId,
     /// The replicas that were in the set from the beginning to the end.
     pub compared: BTreeSet<ReplicaId>,
-    /// The findings.
     pub found: ReplicaComparison,
     /// The findings after differing pieces were copied, if there were any.
     pub after_repair: Option<ReplicaComparison>,
