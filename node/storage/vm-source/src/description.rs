@@ -74,7 +74,6 @@ pub struct SourceDisk {
     pub is_raw: bool,
     /// Its controller.
     pub bus: DiskBus,
-    /// Its serial number.
     pub serial: Option<String>,
     pub(crate) backing_chain: BackingChain,
 }
@@ -104,7 +103,6 @@ pub enum DiskBus {
     /// IDE, SATA, NVMe, or SCSI other than virtio.
     #[default]
     Emulated,
-    /// virtio-scsi.
     VirtioScsi,
     /// virtio-blk.
     Virtio,
@@ -146,7 +144,6 @@ pub struct StorageVolume {
 pub struct SourceNic {
     /// The name of its port group, network or bridge.
     pub network: String,
-    /// Its MAC address.
     pub mac: Option<String>,
     /// Its untagged VLAN.
     pub vlan: Option<u16>,

@@ -43,7 +43,6 @@ pub struct DiskSource {
 
 /// A disk whose files are all open.
 pub struct OpenDisk {
-    /// Its content.
     pub image: LayeredImage,
     /// Things that its user should know before the copy.
     pub warnings: Vec<String>,
