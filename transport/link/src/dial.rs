@@ -63,7 +63,6 @@ pub struct QuicPathStats {
     pub sent_bytes: u64,
     /// Received in UDP datagrams.
     pub received_bytes: u64,
-    /// Packets sent.
     pub sent_packets: u64,
     /// Packets that count as lost.
     pub lost_packets: u64,

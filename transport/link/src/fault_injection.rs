@@ -51,7 +51,6 @@ pub enum LinkFaultDirection {
 /// A fault between this node and some peers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkFault {
-    /// Its effect.
     pub kind: LinkFaultKind,
     /// The addresses at which these peers listen. They send from there, too.
     pub peers: BTreeSet<SocketAddr>,

@@ -144,7 +144,7 @@ impl NodeTlsIdentity {
         self.key.to_pem(&[&self.certificate, &self.ca])
     }
 
-    /// The cluster.
+    /// The cluster that this node's certificate names.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.claims.cluster

@@ -49,7 +49,6 @@ const TRY_ELSEWHERE: [u16; 3] = [rpc_error_codes::TRY_ANOTHER_NODE, rpc_error_co
 pub struct JoinedNode {
     /// The identity of this node. Not yet on disk.
     pub identity: NodeTlsIdentity,
-    /// The existing members.
     pub members: Vec<(NodeId, SocketAddr)>,
 }
 
