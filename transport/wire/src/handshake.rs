@@ -92,7 +92,6 @@ impl HandshakeVerdict {
 pub struct HelloReply {
     /// Its version of the protocol.
     pub version: u8,
-    /// Its decision.
     pub verdict: HandshakeVerdict,
     /// Its id.
     pub node: NodeId,

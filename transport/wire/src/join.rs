@@ -39,7 +39,6 @@ pub struct JoinReply {
     pub certificate: Vec<u8>,
     /// The cluster CA's certificate, X.509 in DER.
     pub ca: Vec<u8>,
-    /// The existing members.
     pub members: Vec<(NodeId, SocketAddr)>,
 }
 

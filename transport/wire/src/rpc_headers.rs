@@ -60,7 +60,6 @@ pub enum RpcResponseStatus {
 /// The header of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RpcResponseHeader {
-    /// The result.
     pub status: RpcResponseStatus,
     /// Length of the following body, in bytes.
     pub body_bytes: u32,
