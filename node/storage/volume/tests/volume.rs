@@ -51,6 +51,8 @@ struct VolumeFixtureInner {
     locations: BTreeMap<ReplicaId, LocalReplicaOpenParams>,
     cut: watch::Sender<BTreeSet<ReplicaId>>,
     full: watch::Sender<BTreeSet<ReplicaId>>,
+    /// Replicas that take requests, and never reply.
+    hung: watch::Sender<BTreeSet<ReplicaId>>,
     /// Number of requests for a digest.
     digests: AtomicU32,
     /// Number of connections opened, by replica.
@@ -81,6 +83,9 @@ struct FaultyReplicaClient {
 
 impl ReplicaClient for FaultyReplicaClient {
     fn submit(&mut self, request: pollux_volume::ReplicaRequest) {
+        if self.fixture.hung.borrow().contains(&self.id) {
+            return;
+        }
         if matches!(request.op, ReplicaOp::Digest(_)) {
             self.fixture.digests.fetch_add(1, Ordering::Relaxed);
         }
@@ -193,6 +198,7 @@ impl VolumeFixture {
             locations,
             cut: watch::Sender::default(),
             full: watch::Sender::default(),
+            hung: watch::Sender::default(),
             digests: AtomicU32::default(),
             opened: Mutex::default(),
             budget: watch::Sender::default(),
@@ -351,6 +357,23 @@ async fn unreachable_replica_is_evicted_then_resynced() {
     drop(volume);
     assert_eq!(fixture.bytes_of(R1), fixture.bytes_of(R2));
     assert!(fixture.allocated(R2) - before < 8 << 20, "only what differs is copied");
+}
+
+#[tokio::test]
+async fn volume_grows_once_a_hung_replica_is_evicted() {
+    let (fixture, mut volume, handle) = running().await;
+    let location = &fixture.inner.locations[&R1];
+    location.pool.grow(&location.name, 2 * SIZE).unwrap();
+    fixture.inner.hung.send_replace([R2].into());
+
+    let mut growing = Box::pin(handle.grow(2 * SIZE, TEST_TIMEOUT));
+    assert!(futures::poll!(&mut growing).is_pending());
+    // The hang is noticed only by a request of the guest.
+    write(&mut volume, 0, 1, 4096).await.unwrap();
+
+    assert!(poll_while(&mut volume, growing).await);
+    assert_eq!(fixture.members(), [R1].into());
+    write(&mut volume, SIZE, 2, 4096).await.unwrap();
 }
 
 #[tokio::test]

@@ -414,6 +414,7 @@ impl Volume {
         for replica in known.difference(&replicas).copied() {
             self.apply(MirrorInput::Removed { replica });
             self.peers.remove(replica);
+            self.cancel_probes(replica);
         }
         for replica in replicas.difference(&known).copied() {
             self.apply(MirrorInput::Added { replica });

@@ -172,7 +172,10 @@ impl Volume {
                 }
             }
             MirrorEffect::Reply { request, result } => self.complete(request, result),
-            MirrorEffect::Disconnect { replica } => self.peers.disconnect(replica, "it has failed"),
+            MirrorEffect::Disconnect { replica } => {
+                self.peers.disconnect(replica, "it has failed");
+                self.cancel_probes(replica);
+            }
             MirrorEffect::ProposeLeave { replica, version, reason: why } => {
                 tracing::warn!(volume = self.name, %replica, why, "removing a replica from the in-sync set");
                 self.peers.set_error(replica, &why);

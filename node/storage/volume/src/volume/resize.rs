@@ -67,11 +67,12 @@ impl Volume {
         }
     }
 
-    /// Forgets the reads of a replica whose session has ended: they get no answers.
+    /// Forgets the reads of a replica whose session has ended: they get no answers. The next tick probes the
+    /// remaining replicas.
     pub(super) fn cancel_probes(&mut self, replica: ReplicaId) {
         if let Some(resize) = &mut self.resize {
             resize.probes.retain(|_, probed| *probed != replica);
-            self.try_finish_resize();
+            self.tick_soon();
         }
     }
 
