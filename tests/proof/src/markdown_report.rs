@@ -120,7 +120,10 @@ macro_rules! row {
 }
 
 fn summary(text: &mut String, totals: &EvidenceTotals<'_>, level: u32) {
-    row!(text, "| Faults injected | In all versions | In this version (level {level}) | Unfixed violations |");
+    row!(
+        text,
+        "| Faults injected | In all versions | In this version ([level {level}](upgrades.md#versions)) | Unfixed violations |"
+    );
     row!(text, "|---|---|---|---|");
     for (name, in_labs) in [("simulated", false), ("in labs, with real QEMU", true)] {
         let (all, current) = totals.faults(in_labs, level);
@@ -129,6 +132,11 @@ fn summary(text: &mut String, totals: &EvidenceTotals<'_>, level: u32) {
     }
     if totals.by_kind.contains_key(&SoakTestKind::Chaos) {
         row!(text, "\nThese totals leave out the simulation **chaos**, which touches no VM.");
+    }
+    let outdated = totals.by_kind.iter().filter(|(_, sum)| sum.last.level < level);
+    let names: Vec<String> = outdated.map(|(work, _)| format!("**{work}**")).collect();
+    if !names.is_empty() {
+        row!(text, "\nThese tests have results only for earlier versions: {}.", names.join(", "));
     }
 }
 
@@ -156,7 +164,8 @@ fn runs(text: &mut String, totals: &EvidenceTotals<'_>) {
         row!(text, "- **{work}**: {}", describe(*work));
     }
 
-    row!(text, "\n| Test | Runs | Faults | Time | Passed | Inconclusive | Failed |\n|---|---|---|---|---|---|---|");
+    row!(text, "\n| Test | Runs | Faults | Time | Batches passed | Inconclusive | Failed |");
+    row!(text, "|---|---|---|---|---|---|---|");
     for (work, sum) in &totals.by_kind {
         let slices = |verdict| sum.verdicts.get(&verdict).copied().unwrap_or_default();
         let passed = slices(ChaosVerdict::Pass);
@@ -167,11 +176,8 @@ fn runs(text: &mut String, totals: &EvidenceTotals<'_>) {
         let time = duration(sum.seconds);
         row!(text, "| {work} | {runs} | {faults} | {time} | {passed} | {inconclusive} | {failed} |");
     }
-    row!(
-        text,
-        "\nThe last three columns count slices of testing: many runs of a simulation, or one lab. An inconclusive slice"
-    );
-    row!(text, "broke no rule, but did not complete all of its checks. The failed slices found the violations above.");
+    row!(text, "\nThe last three columns count batches: many runs of a simulation, or one lab. An inconclusive batch");
+    row!(text, "broke no rule, but did not complete all of its checks. The failed batches found the violations above.");
 
     row!(text, "\nThe tests ran on these machines:\n");
     for used in &totals.machines {
