@@ -337,7 +337,7 @@ fn step(state: &mut DiskWorkloadState, file: &File, block: usize, round: u64) {
             Ok(found) if found == state.expected[block] => {}
             Ok(found) => {
                 let expected = state.expected[block];
-                state.first_error.get_or_insert(format!("block {block} held number {found}, not {expected}"));
+                state.first_error.get_or_insert(format!("block {block} holds number {found}, not {expected}"));
             }
             Err(why) => {
                 state.errors += 1;
