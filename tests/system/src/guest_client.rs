@@ -64,8 +64,12 @@ impl TestGuestClient {
         self.hello_within(BOOT_TIMEOUT)
     }
 
+    /// Like [`hello`](Self::hello), for a guest whose boot takes longer.
+    ///
+    /// # Panics
+    /// On timeout.
     #[track_caller]
-    pub(crate) fn hello_within(&self, limit: Duration) -> GuestHelloReply {
+    pub fn hello_within(&self, limit: Duration) -> GuestHelloReply {
         let hello = self.in_namespace(|| GuestProbeConnection::wait(self.address, limit));
         hello.unwrap_or_else(|error| panic!("no guest answers at {}: {error}", self.address))
     }

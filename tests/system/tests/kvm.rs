@@ -1,9 +1,14 @@
 //! Linux guests under KVM, whose vCPUs, clock and page tables differ from those of TCG.
 
+use std::time::Duration;
+
 use pollux_system_tests::{
     ADDRESS, OperationResultJson, SETTLE, TestCluster, TestGuestClient, exit, guest_image, tpm, under_kvm, wait_until,
 };
 use serde_json::Value;
+
+/// On an emulated host with a core of its own, the boot takes up to 90 s, 70 of them in the firmware.
+const UEFI_BOOT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Waits until KVM maps the guest's working set in huge pages.
 fn wait_huge(cluster: &TestCluster, guest: &TestGuestClient, node: &str) {
@@ -119,7 +124,7 @@ fn kvm_uefi_guest_survives_daemon_restart_and_migration() {
         cluster.import("root", &disk, &["n1", "n2"]);
         let _: Value = cluster.run("n1", "vm create web --node n1 --nic br0 --volume root --firmware uefi").json();
         let guest = TestGuestClient::at(&cluster, ADDRESS);
-        let boot = guest.boot_id();
+        let boot = guest.hello_within(UEFI_BOOT_TIMEOUT).boot;
         let lag_ms = guest.clock_lag_ms();
         guest.request("FILL 8 random");
 
