@@ -3,6 +3,8 @@
 
 use std::{thread, time::Duration};
 
+use pollux_state::whole_ms;
+
 use crate::{
     cluster_status::{
         cli_json::Failovers,
@@ -21,7 +23,6 @@ use crate::{
     },
     lab::lab_setup::RunningLabTestbed,
     observe::guest_monitor::GuestObservations,
-    output::formatting::whole_ms,
     scenario::{
         generator::PlannedFaultRound,
         operator_job::{ChaosOperatorJobKind, ChaosScenarioOperatorJob},

@@ -12,12 +12,13 @@ use pollux_link::{PeerAddress, RecvStream, SendStream, VerifiedPeer};
 use pollux_replication::{
     ConsoleLog, EpochStats, MemoryVerifyProgress,
     lockstep_forecast::{self, EpochForecast},
-    migration_forecast_sample, millis, refuse,
+    migration_forecast_sample, refuse,
 };
 use pollux_state::{
     AppliedState, ClusterState,
     changes::Baseline,
     id::{MacAddr, NodeId, VmId, VolumeId},
+    whole_ms,
 };
 use pollux_vm::{
     GuestPreservationStatus, VmRoleActivityKind,
@@ -215,7 +216,7 @@ impl VmActorRegistry {
         let guest = self.guest(vm).ok_or(VmRequestError::Gone)?;
         let asked = Instant::now();
         self.shared.log.catch_up(READ_TIMEOUT).await.map_err(VmRequestError::Log)?;
-        let commit_ms = millis(asked.elapsed());
+        let commit_ms = whole_ms(asked.elapsed());
 
         let services = self.shared.services(pollux_link::LinkPurpose::Migration);
         Ok(migration_forecast_sample::take(&services, guest, vm, self.shared.me, to, commit_ms).await?)

@@ -33,7 +33,7 @@ impl DaemonUptimeClock {
     /// The current time.
     #[must_use]
     pub fn now(&self) -> Millis {
-        pollux_replication::millis(self.started.elapsed() + self.time_suspended())
+        pollux_state::whole_ms(self.started.elapsed() + self.time_suspended())
     }
 
     /// The time of tokio's clock, which stops while the host is suspended, at which this clock will show `at`.

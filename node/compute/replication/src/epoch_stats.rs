@@ -2,9 +2,10 @@
 
 use std::{collections::VecDeque, time::Duration};
 
+use pollux_state::whole_ms;
 use tokio::time::Instant;
 
-use super::{micros, millis};
+use super::micros;
 
 /// The time window of the statistics.
 const WINDOW: Duration = Duration::from_secs(10);
@@ -88,7 +89,7 @@ impl EpochHistory {
 
         // An epoch's stall is the longest that a client waited for it. `stalls` keeps only candidates for the recent
         // maximum: one that is no longer than this newer one can never be the maximum again.
-        let stall_ms = millis(sample.stall());
+        let stall_ms = whole_ms(sample.stall());
         self.stalls.retain(|(at, ms)| *ms > stall_ms && now.saturating_duration_since(*at) <= STALL_WINDOW);
         self.stalls.push_back((now, stall_ms));
 
@@ -151,7 +152,7 @@ impl EpochHistory {
             // The holder of the guest's output fills this in.
             held_bytes: 0,
             wire_bytes: samples().map(|sample| sample.wire_bytes).sum::<u64>() / u64::from(epochs),
-            paused_ms: millis(self.paused),
+            paused_ms: whole_ms(self.paused),
         })
     }
 }

@@ -82,12 +82,6 @@ impl ReplicationServices {
     }
 }
 
-/// The duration in whole milliseconds.
-#[must_use]
-pub fn millis(duration: Duration) -> Millis {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
 /// The duration in whole microseconds.
 #[must_use]
 pub fn micros(duration: Duration) -> u32 {

@@ -10,7 +10,10 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use bytes::Bytes;
 use pollux_link::{PeerAddress, RecvStream, SendStream};
 use pollux_memory::PageSet;
-use pollux_state::id::{Generation, OpId, Owner, VmId};
+use pollux_state::{
+    id::{Generation, OpId, Owner, VmId},
+    whole_ms,
+};
 use pollux_vm::{
     Millis,
     convergence::MigrationForecastSample,
@@ -30,7 +33,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    ReplicableGuest, ReplicationError, ReplicationServices, Result, STREAMS, millis,
+    ReplicableGuest, ReplicationError, ReplicationServices, Result, STREAMS,
     page_stream::{self, CHUNK_PAGES, PageSendLimiter, PageStream, PrecopyRoundCounters},
 };
 
@@ -213,7 +216,7 @@ async fn send(
             let mut done = [0];
             reply.read_exact(&mut done).await.map_err(ReplicationError::SampleRefused)?;
         }
-        Ok::<_, ReplicationError>(millis(began.elapsed()))
+        Ok::<_, ReplicationError>(whole_ms(began.elapsed()))
     };
     let took_ms = tokio::time::timeout(Duration::from_millis(SEND_TIMEOUT_MS), sending).await;
     let took_ms = took_ms.map_err(|_| ReplicationError::SampleTimeout { ms: SEND_TIMEOUT_MS })??;

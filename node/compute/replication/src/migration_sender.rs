@@ -16,7 +16,7 @@ use std::{
 use pollux_failpoints::failpoints::{self, Failpoint};
 use pollux_link::{PeerAddress, RecvStream};
 use pollux_memory::PageSet;
-use pollux_state::operation::MigrationReport;
+use pollux_state::{operation::MigrationReport, whole_ms};
 use pollux_vm::{
     VmEvent,
     events_and_effects::PrecopyRoundReport,
@@ -32,7 +32,7 @@ use super::{
     ReplicableGuest, ReplicationError, ReplicationServices, ReplicationSourceParams, Result,
     control_stream::{receive_message, send_console, send_message},
     dirty_page_readers::DirtyPageReader,
-    micros, millis,
+    micros,
     page_stream::{self, DELIVERY_TIMEOUT_MS, PageSendLimiter, PrecopyRoundCounters, with_stall_timeout},
     source_streams::ReplicationStreams,
 };
@@ -220,7 +220,7 @@ impl MigrationSourceSession {
     async fn send_round(&self, round: u32) -> Result<PrecopyRoundReport> {
         let began = Instant::now();
         let counters = Arc::new(PrecopyRoundCounters::default());
-        let so_far = || PrecopyRoundReport { took_ms: millis(began.elapsed()), ..counters.sent() };
+        let so_far = || PrecopyRoundReport { took_ms: whole_ms(began.elapsed()), ..counters.sent() };
         let mut delivering = pin!(self.deliver_round(round, &counters));
 
         let mut ticks = tokio::time::interval(Duration::from_millis(PROGRESS_MS));

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use pollux_state::whole_ms;
+
 use crate::{
     cluster_status::cli_json::Failovers,
     judge::{
@@ -16,7 +18,6 @@ use crate::{
         fdb_monitor::find_overlap,
         guest_monitor::{GuestObservations, PROBE_INTERVAL},
     },
-    output::formatting::whole_ms,
     scenario::fault::Fault,
 };
 

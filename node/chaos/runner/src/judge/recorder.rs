@@ -5,11 +5,13 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pollux_state::whole_ms;
+
 use crate::{
     cancellation_flag::ChaosRunCancellationFlag,
     judge::record::{ChaosRunRecord, FaultRoundRecord},
     observe::fdb_monitor,
-    output::{formatting::whole_ms, journal::format_elapsed, report, run_files},
+    output::{journal::format_elapsed, report, run_files},
     scenario::schedule::ScenarioPlayback,
 };
 

@@ -1,12 +1,14 @@
 //! Resolves a scenario entry to a daemon request, using the current state of the real hosts. Pure.
 
 use pollux_api::{FaultWay, InjectFault};
-use pollux_state::chaos::{FAULT_MS, FaultKind};
+use pollux_state::{
+    chaos::{FAULT_MS, FaultKind},
+    whole_ms,
+};
 
 use super::cluster_snapshot::ChaosClusterObservation;
 use crate::{
     inject::daemon_injector::{storage, to_api_kind},
-    output::formatting::whole_ms,
     scenario::{
         operator_job::ChaosOperatorJobKind,
         scenario_file::{FaultTarget, ScenarioFaultEntry},

@@ -8,6 +8,7 @@ use std::{
 
 use pollux_api::{AbortChaosRequest, ApiError, ErrorKind, EventView, InjectFault};
 use pollux_http::client::ApiClient;
+use pollux_state::whole_ms;
 
 use super::{
     RealHostChaosRun,
@@ -29,7 +30,6 @@ use crate::{
         record::{ChaosRunRecord, FaultEffectOnVm, FaultRoundRecord, PostFaultRecoveryResult},
         recorder::ChaosRunRecorder,
     },
-    output::formatting::whole_ms,
     scenario::schedule::{NextFaultRound, ScenarioPlayback},
 };
 

@@ -2,11 +2,12 @@
 
 use std::{io, time::Instant};
 
+use pollux_state::whole_ms;
+
 use super::post_fault_observations::OngoingOutage;
 use crate::{
     judge::record::{ObservedOutage, OutageLimits, WatchedVmRecord},
     observe::reachability_prober::GuestReachabilityProber,
-    output::formatting::whole_ms,
     scenario::scenario_file::{ScenarioFile, ScenarioWatchedVm},
 };
 

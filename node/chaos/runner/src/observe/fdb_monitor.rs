@@ -12,8 +12,9 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use pollux_state::whole_ms;
 
-use crate::{child_process, output::formatting::whole_ms};
+use crate::child_process;
 
 /// No guest migrates twice within this time.
 const DWELL_MIN: Duration = Duration::from_millis(300);

@@ -10,6 +10,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use pollux_state::whole_ms;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -22,7 +23,6 @@ use tokio::{
 use crate::{
     cancellation_flag::ChaosRunCancellationFlag,
     observe::outage_tracker::{OutageTracker, PROBE_INTERVAL_MS},
-    output::formatting::whole_ms,
     scenario::scenario_file::{ProbeAddress, ProbeUrl},
 };
 

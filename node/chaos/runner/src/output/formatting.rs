@@ -1,13 +1,5 @@
 //! Human-readable numbers and durations. Pure.
 
-use std::time::Duration;
-
-/// A time in whole milliseconds.
-#[must_use]
-pub fn whole_ms(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
-}
-
 /// A time: `640 ms`, `1.3 s`, `94 s` or `5 min 20 s`. It is rounded up, so that more than a limit never looks like the
 /// limit.
 #[must_use]

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use pollux_replication::millis;
+use pollux_state::whole_ms;
 use pollux_vm::migration_messages::GuestClockTarget;
 use rustix::time::ClockId;
 use tokio::time::Instant;
@@ -104,7 +104,7 @@ impl GuestClockDrift {
         }
 
         let lag = self.paused.since(baseline.paused).max + self.last_pause?.elapsed();
-        Some(GuestClockTarget { time_us: baseline.now().as_micros().try_into().ok()?, lag_ms_max: millis(lag) })
+        Some(GuestClockTarget { time_us: baseline.now().as_micros().try_into().ok()?, lag_ms_max: whole_ms(lag) })
     }
 
     /// The primary's [`Self::target`] has just arrived.

@@ -22,6 +22,7 @@ use pollux_memory::PageSet;
 use pollux_state::{
     id::{NodeId, OpId},
     operation::MigrationReport,
+    whole_ms,
 };
 use pollux_vm::{VmEvent, migration_messages::MessageToTarget};
 use tokio::{
@@ -36,7 +37,6 @@ use crate::{
     NextPairRole, ReplicationError, Result,
     control_stream::{send_console, send_message},
     dirty_page_readers::DirtyPageReader,
-    millis,
     page_stream::with_stall_timeout,
 };
 
@@ -275,7 +275,7 @@ impl PrimarySession {
         };
 
         // The report also tells its receiver that it is to be the primary.
-        report.pause_ms = u32::try_from(millis(paused_at.elapsed())).unwrap_or(u32::MAX);
+        report.pause_ms = u32::try_from(whole_ms(paused_at.elapsed())).unwrap_or(u32::MAX);
         let report = (peer_role == NextPairRole::Primary).then_some(report);
         let peer = match &request.successor {
             Some(successor) => successor.session(),

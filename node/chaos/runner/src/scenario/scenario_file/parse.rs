@@ -2,7 +2,10 @@
 
 use std::{str::FromStr, time::Duration};
 
-use pollux_state::chaos::{FAULT_MS, FaultKind};
+use pollux_state::{
+    chaos::{FAULT_MS, FaultKind},
+    whole_ms,
+};
 use toml::{
     Spanned,
     de::{DeTable, DeValue},
@@ -16,7 +19,7 @@ use super::{
     target::name,
     value_error::{ScenarioValueError, kinds},
 };
-use crate::{judge::record::OutageLimits, output::formatting::whole_ms, scenario::site_fault::SiteFault};
+use crate::{judge::record::OutageLimits, scenario::site_fault::SiteFault};
 
 /// Longest file, in bytes.
 const BYTES_MAX: usize = 1 << 20;
