@@ -174,9 +174,13 @@ fn view(state: &ClusterState, name: &str, image: &Image) -> ImageView {
         ImageKind::Disk
     };
 
-    let (uefi, secure_boot) = match &template {
-        Some(template) => (template.firmware() == Firmware::Uefi, template.has_secure_boot()),
-        None => (image.uefi.is_some(), image.uefi.is_some_and(|uefi| uefi.secure_boot)),
+    let uefi = match &template {
+        Some(template) => template.firmware() == Firmware::Uefi,
+        None => image.uefi.is_some(),
+    };
+    let secure_boot = match &template {
+        Some(template) => template.has_secure_boot(),
+        None => image.uefi.is_some_and(|uefi| uefi.secure_boot),
     };
 
     ImageView {
