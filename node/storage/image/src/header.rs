@@ -5,7 +5,7 @@
 use std::fmt;
 
 /// Number of leading bytes examined: enough for a VMDK's descriptor and all file system signatures.
-pub(crate) const HEAD_BYTES: usize = 128 * 1024;
+pub const HEAD_BYTES: usize = 128 * 1024;
 /// The advice for a disk of several files, of which a node reads only the one that it is given.
 const ALL_FILES_ADVICE: &str = "pack all files of the disk into one archive (`tar -cf DISK.tar FILE...`), or import it \
                                 with `pollux volume import` or `pollux vm create --image`, which read them all";

@@ -58,7 +58,7 @@ pub use decompress::{UnpackSpace, decompress, is_compressed, unpacked_head};
 pub use disk_stream::{DiskDigest, DiskStreamError, DiskStreamSender, copy_disk, receive_disk, verify_received};
 pub use file_slice::{FileSlice, ImageFile};
 pub use foreign_text::{base_name, decode_declared, has_any_extension, is_same_file_name, unpacked_name};
-pub use header::{DiskImageFormat, ImageHeader, ImageRefusal, OvfError};
+pub use header::{DiskImageFormat, HEAD_BYTES, ImageHeader, ImageRefusal, OvfError};
 pub use import::{InspectedImage, UntruncatedImage, import};
 pub use import_source::ImportSourceError;
 pub use incremental::{IncrementalImage, apply, export_changes, verify_restore};

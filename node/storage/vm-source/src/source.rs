@@ -8,9 +8,9 @@ use std::{
 };
 
 use pollux_image::{
-    ArchiveEntry, ArchivedFiles, FileSlice, FormatClaim, ImageRefusal, ImportSourceError, LayeredImage, NamedFile,
-    QemuImg, ReferencedFiles as _, decompress, has_any_extension, is_compressed, refers_to_other_files, unpacked_head,
-    unpacked_name,
+    ArchiveEntry, ArchivedFiles, FileSlice, FormatClaim, HEAD_BYTES, ImageRefusal, ImportSourceError, LayeredImage,
+    NamedFile, QemuImg, ReferencedFiles as _, decompress, has_any_extension, is_compressed, refers_to_other_files,
+    unpacked_head, unpacked_name,
 };
 
 use self::disk::has_container_header;
@@ -89,7 +89,7 @@ pub fn needs_other_files(tool: &QemuImg, path: &Path) -> bool {
         return false;
     }
     let Ok(file) = LocalFiles.open(path) else { return false };
-    if let Some(head) = unpacked_head(tool, &file, DESCRIPTION_BYTES_MAX) {
+    if let Some(head) = unpacked_head(tool, &file, HEAD_BYTES) {
         return refers_to_other_files(&head);
     }
 
