@@ -43,6 +43,7 @@ impl ClusterStateFixture {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn teams_leave_operations_to_each_other_and_to_the_cluster() {
     let mut cluster = with_teams();
     let begin_move = |cluster: &mut ClusterStateFixture, team: &str| {
