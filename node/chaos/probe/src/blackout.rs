@@ -3,6 +3,10 @@
 //! A sender and a receiver thread share a [`BlackoutProbeState`]. The sender skips missed slots, since a burst after a
 //! stall would measure nothing. Its own stalls are reported as `longest_send_gap_ms`; only the excess over that can be
 //! blamed on the guest.
+//!
+//! A guest that responds late gets fewer datagrams. On a busy host an emulated guest may handle only a hundred per
+//! second; the rest would fill its NIC's queue, which then drops the frames of its other clients too. This can lengthen
+//! a gap by a hundredth of the guest's response time, and never shortens one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,6 +26,10 @@ use crate::{
 
 /// Number of recent datagrams for which duplicates are detected.
 const REMEMBERED_PROBES: usize = 65_536;
+/// Number of datagrams sent within the guest's response time, at most. Its NIC's queue holds several times as many.
+const IN_FLIGHT_MAX: u64 = 100;
+/// Most slots from one datagram to the next, however late the last response was.
+const SPACING_MAX: u64 = 20;
 /// Longest time until the receiver notices that it is to stop.
 const RECEIVE_TIMEOUT: Duration = Duration::from_millis(50);
 /// Maximum response size.
@@ -45,7 +53,7 @@ pub struct ProbeBlackoutStats {
     pub longest_gap_ms: f64,
     /// The beginning of it, in milliseconds since the measurement began.
     pub longest_gap_at_ms: u64,
-    /// Longest time between two datagrams sent, in milliseconds: the part of a gap that is the prober's own.
+    /// Longest time between two slots of the sender, in milliseconds: the part of a gap that is the prober's own.
     pub longest_send_gap_ms: f64,
     /// The boots that answered, sorted.
     pub boot_ids: BTreeSet<String>,
@@ -81,7 +89,12 @@ struct BlackoutProbeState {
     total: ProbeBlackoutStats,
     answers: LongestGapTracker,
     sends: LongestGapTracker,
-    /// The last answered probe of each slot.
+    /// The sender's current slot. A probe has the number of the slot in which it was sent.
+    slot: u64,
+    last_sent: u64,
+    /// The time that the last response took, in slots.
+    response_slots: u64,
+    /// A ring of the recently answered probes.
     answered: Vec<u64>,
     /// In the order of their first answers.
     boots: Vec<String>,
@@ -105,15 +118,28 @@ impl BlackoutProbeState {
             total: ProbeBlackoutStats { window: TOTAL.to_owned(), ..ProbeBlackoutStats::default() },
             answers: LongestGapTracker::new(start),
             sends: LongestGapTracker::new(start),
+            slot: 0,
+            last_sent: 0,
+            response_slots: 0,
             answered: vec![0; REMEMBERED_PROBES],
             boots: Vec::new(),
             latest: None,
         }
     }
 
-    fn record_send(&mut self, now: Instant) {
-        self.window.sent += 1;
+    /// Begins the sender's next slot, and returns the number of the probe to send in it, if any.
+    fn next_slot(&mut self, now: Instant) -> Option<u64> {
+        // An unused slot counts too: it is the guest that is slow, so this must not excuse a gap.
         self.sends.event(now);
+        self.slot += 1;
+
+        let spacing = self.response_slots.div_ceil(IN_FLIGHT_MAX).min(SPACING_MAX);
+        if self.slot - self.last_sent < spacing {
+            return None;
+        }
+        self.last_sent = self.slot;
+        self.window.sent += 1;
+        Some(self.slot)
     }
 
     fn record_response(&mut self, datagram: &[u8], now: Instant) {
@@ -136,15 +162,16 @@ impl BlackoutProbeState {
         }
 
         self.answers.event(now);
+        self.response_slots = self.slot.saturating_sub(probe);
         self.count_answer(probe);
         self.check_counter(boot, probe, count);
     }
 
     /// Counts a response as the first to its probe, or as a duplicate.
     fn count_answer(&mut self, probe: u64) {
-        // The remainder is below the number of slots, which is a usize.
-        let slot = usize::try_from(probe % REMEMBERED_PROBES as u64).unwrap_or_default();
-        if std::mem::replace(&mut self.answered[slot], probe) == probe {
+        // The remainder is below the ring's length, which is a usize.
+        let index = usize::try_from(probe % REMEMBERED_PROBES as u64).unwrap_or_default();
+        if std::mem::replace(&mut self.answered[index], probe) == probe {
             self.window.duplicates += 1;
         } else {
             self.window.answered += 1;
@@ -180,7 +207,7 @@ impl BlackoutProbeState {
     }
 }
 
-/// Parses `probe <number> <count> <boot>`. Probes count from 1, so that 0 marks an empty slot.
+/// Parses `probe <number> <count> <boot>`. Probes count from 1, so that 0 marks an empty place in the ring.
 fn parse(datagram: &[u8]) -> Option<(u64, u64, &str)> {
     let mut words = std::str::from_utf8(datagram).ok()?.split(' ');
     if words.next()? != "probe" {
@@ -235,13 +262,12 @@ impl ProbeInstrument for BlackoutProbe {
 
 fn send(socket: &UdpSocket, interval: Duration, state: &SharedProbeState<BlackoutProbeState>) {
     let mut due = Instant::now();
-    for probe in 1_u64.. {
-        if state.is_stopped() {
-            return;
+    while !state.is_stopped() {
+        let probe = state.lock().next_slot(Instant::now());
+        if let Some(probe) = probe {
+            // A datagram that the network refuses is one without an answer.
+            let _ = socket.send(format!("probe {probe}").as_bytes());
         }
-        state.lock().record_send(Instant::now());
-        // A datagram that the network refuses is one without an answer.
-        let _ = socket.send(format!("probe {probe}").as_bytes());
         due = (due + interval).max(Instant::now());
         thread::sleep(due.saturating_duration_since(Instant::now()));
     }
@@ -259,6 +285,8 @@ fn receive(socket: &UdpSocket, state: &SharedProbeState<BlackoutProbeState>) {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::VecDeque;
+
     use super::*;
 
     fn new_state() -> (BlackoutProbeState, Instant) {
@@ -271,15 +299,42 @@ mod tests {
         let (mut state, start) = new_state();
         let at = |ms| start + Duration::from_millis(ms);
         for ms in 1..=3 {
-            state.record_send(at(ms));
+            state.next_slot(at(ms));
             state.record_response(format!("probe {ms} {ms} b0").as_bytes(), at(ms));
         }
-        state.record_send(at(9));
+        state.next_slot(at(9));
         state.record_response(b"probe 4 4 b0", at(10));
         let report = state.close_window("w", at(10));
         assert_eq!((report.sent, report.answered, report.duplicates, report.counter_regressions), (4, 4, 0, 0));
         assert!((report.longest_gap_ms - 7.0).abs() < 1e-9 && report.longest_gap_at_ms == 3, "{report:?}");
         assert!((report.longest_send_gap_ms - 6.0).abs() < 1e-9, "{report:?}");
+    }
+
+    #[test]
+    fn slow_guest_is_not_flooded_and_gets_every_probe_once_it_recovers() {
+        let (mut state, start) = new_state();
+        let at = |ms| start + Duration::from_millis(ms);
+        let mut queue = VecDeque::new();
+        let mut queued_max = 0;
+
+        // For ten seconds, the guest handles one datagram in 10 ms.
+        for ms in 1..=10_000 {
+            queue.extend(state.next_slot(at(ms)));
+            queued_max = queued_max.max(queue.len());
+            if ms % 10 == 0 {
+                let probe = queue.pop_front().expect("the guest never waits for a probe");
+                state.record_response(format!("probe {probe} {probe} b0").as_bytes(), at(ms));
+            }
+        }
+        let slow = state.close_window("slow", at(10_000));
+        assert!(queued_max < 500, "{queued_max} datagrams waited");
+        assert!((slow.longest_send_gap_ms - 1.0).abs() < 1e-9, "unused slots excuse no gap: {slow:?}");
+
+        // It catches up, and then falls silent. An outage is measured at the full rate.
+        for probe in queue {
+            state.record_response(format!("probe {probe} {probe} b0").as_bytes(), at(10_000));
+        }
+        assert!((10_001..=15_000).all(|ms| state.next_slot(at(ms)).is_some()));
     }
 
     #[test]
