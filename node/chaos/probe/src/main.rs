@@ -101,7 +101,7 @@ enum ProbeSubcommand {
         /// The guest's TCP address.
         #[arg(long)]
         tcp: SocketAddr,
-        /// Longest wait for the answer, in seconds.
+        /// Longest wait for a connection, and then for the answer, in seconds.
         #[arg(long, default_value_t = 60)]
         timeout_s: u64,
         /// The request, e.g. DIRTY 64 20.
@@ -233,7 +233,7 @@ fn parse_node(text: &str) -> Result<SplitBrainWatchedNode> {
 }
 
 fn send_request(tcp: SocketAddr, timeout: Duration, request: &str) -> Result<()> {
-    let response = GuestProbeConnection::connect(tcp, timeout).and_then(|mut guest| guest.request(request));
+    let response = GuestProbeConnection::connect_retrying(tcp, timeout).and_then(|mut guest| guest.request(request));
     let response = response.with_context(|| format!("the guest at {tcp} did not answer {request}"))?;
     if let Some(reason) = response.strip_prefix("ERR ") {
         bail!("the guest at {tcp} refused {request}: {reason}");
