@@ -128,6 +128,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} blocked network frames of a VM that another node has taken over"
           todo: "That instance of the VM should not be running: check the host"
+      - alert: PolluxPanicked
+        expr: increase(pollux_panics_total[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "A {{ $labels.work }} on {{ $labels.instance }} failed because of a bug"
+          todo: "Report it with the output of journalctl -u pollux -g panic"
       - alert: PolluxStranger
         expr: increase(pollux_link_refusals_total{why="wrong_cluster"}[1h]) > 0
         labels: { severity: warning }

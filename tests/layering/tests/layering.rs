@@ -16,20 +16,21 @@ auth: wire
 oidc:
 display: api
 web: api display http
-http: api auth
+http: api auth panics
 state-dir: link state
 failpoints: state
+panics:
 stamps: state
 mirror: wire
 disk:
 cloud-init: wire
 vnc:
-image: disk
+image: disk panics
 vm-source: image
 provision: api auth cloud-init http image state vm-source wire
 repository:
 volume: disk link mirror wire
-backup: cgroup disk mirror repository state volume wire
+backup: cgroup disk mirror panics repository state volume wire
 cgroup:
 qemu: cgroup wire
 memory: wire
@@ -40,8 +41,8 @@ agent: api cgroup disk failpoints image link memory net qemu replication stamps 
 pools: disk failpoints link mirror raft stamps state volume wire
 healing: state
 leader: healing raft state wire
-notify: api state
-daemon: agent api auth backup cloud-init disk failpoints healing http image leader link mirror net notify oidc pools qemu raft replication stamps state state-dir vm vnc volume wire
+notify: api panics state
+daemon: agent api auth backup cloud-init disk failpoints healing http image leader link mirror net notify oidc panics pools qemu raft replication stamps state state-dir vm vnc volume wire
 lab: cgroup
 probe: wire
 chaos: api http lab probe state vnc wire

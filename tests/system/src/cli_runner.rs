@@ -10,12 +10,16 @@ use crate::cli_json::ParsedCliErrorJson;
 pub mod exit {
     /// Done.
     pub const OK: i32 = 0;
+    /// A bug, or a fault of the host.
+    pub const INTERNAL: i32 = 1;
     /// The request itself is wrong.
     pub const USAGE: i32 = 2;
     /// No such node, VM or operation.
     pub const NOT_FOUND: i32 = 3;
     /// The object's state does not allow it.
     pub const CONFLICT: i32 = 4;
+    /// The change may or may not have happened.
+    pub const UNKNOWN: i32 = 6;
     /// The operation ran and failed.
     pub const FAILED: i32 = 7;
     /// The operation was cancelled.

@@ -730,6 +730,14 @@ impl TestCluster {
         assert_eq!(ended.result.as_deref(), Some("succeeded"), "{ended:?}");
         assert!(ended.report.is_some(), "a successful migration has a report: {ended:?}");
     }
+
+    /// The log lines of contained panics that no test has injected. A daemon survives them, so a test might not notice.
+    fn unexpected_panics(&self) -> Vec<String> {
+        let hosts = self.nodes.iter().filter_map(|node| self.lab.host(node).ok());
+        let logs: Vec<String> = hosts.map(|host| host.log_tail(usize::MAX)).collect();
+        let is_unexpected = |line: &&str| line.contains("contained a panic") && !line.contains("injected by a test");
+        logs.iter().flat_map(|log| log.lines()).filter(is_unexpected).map(str::to_owned).collect()
+    }
 }
 
 impl Drop for TestCluster {
@@ -750,12 +758,14 @@ impl Drop for TestCluster {
                 }
             }
         }
+        let panics = self.unexpected_panics();
         let down = self.lab.tear_down();
         // A second panic would hide the first.
         if thread::panicking() {
             eprintln!("--- the lab went down: {down:?}");
         } else {
             assert!(down.is_ok(), "{down:?}");
+            assert!(panics.is_empty(), "{panics:#?}");
         }
     }
 }

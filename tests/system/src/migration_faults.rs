@@ -8,6 +8,8 @@ use std::{fs, path::PathBuf, time::Duration};
 
 pub use pollux_failpoints::failpoints::Failpoint;
 
+use pollux_failpoints::injected_panics::PanicPoint;
+
 use crate::{
     Operation, OperationResult, SETTLE, TestCluster, TestGuestClient, exit, guest_safety_monitor::CLIENT_TIMEOUT,
     try_wait_for, wait_for, wait_true,
@@ -376,7 +378,21 @@ impl FailpointGuard {
     #[track_caller]
     #[must_use]
     pub fn arm(cluster: &TestCluster, node: &str, point: Failpoint) -> Self {
-        let point = point.name();
+        Self::create(cluster, node, point.name())
+    }
+
+    /// Makes the next task that reaches `point` panic.
+    ///
+    /// # Panics
+    /// If the node has no directory.
+    #[track_caller]
+    #[must_use]
+    pub fn arm_panic(cluster: &TestCluster, node: &str, point: PanicPoint) -> Self {
+        Self::create(cluster, node, &point.file_name())
+    }
+
+    #[track_caller]
+    fn create(cluster: &TestCluster, node: &str, point: &str) -> Self {
         let dir = cluster.dir(node).join("fault-points");
         fs::create_dir_all(&dir).expect("a directory can be made");
         let file = dir.join(point);

@@ -12,7 +12,7 @@ const BLOCKS: u32 = 512;
 const MIB: u64 = 1 << 20;
 
 /// Creates the repository `vault` in `dir`, and returns its recovery sheet.
-fn add_vault(cluster: &TestCluster, dir: &std::path::Path) -> PathBuf {
+pub(crate) fn add_vault(cluster: &TestCluster, dir: &std::path::Path) -> PathBuf {
     let vault = dir.join("vault");
     let sheet = dir.join("sheet");
     fs::create_dir(&vault).unwrap();

@@ -36,6 +36,7 @@ mod negative_controls;
 mod nic_reconnect;
 mod out_of_memory;
 mod over_ssh;
+mod panics;
 mod pool_adoption;
 mod qemu_versions;
 mod quorum_recovery;

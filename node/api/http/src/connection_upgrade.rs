@@ -14,6 +14,7 @@ use axum::{
 use futures::{SinkExt, StreamExt};
 use hyper_util::rt::TokioIo;
 use pollux_api::{ApiError, CONSOLES_MAX, ErrorCode};
+use pollux_panics::{WorkKind, contain};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::{
@@ -84,8 +85,8 @@ impl ConsoleAttachment {
     async fn run(self, copying: impl Future<Output = ()>) {
         let Self { context, revoked, _permit } = self;
         tokio::select! {
-            () = copying => {}
-            () = revoked.wait() => {}
+            _ = contain(WorkKind::Console, copying) => {}
+            _ = contain(WorkKind::Console, revoked.wait()) => {}
             () = context.stop.cancelled() => {}
         }
     }

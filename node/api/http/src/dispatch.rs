@@ -244,7 +244,9 @@ pub(crate) async fn write<T>(
 
 /// Runs `work` outside the runtime, which also serves Raft and guests' frames. For work that grows with the cluster.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
-    tokio::task::spawn_blocking(crate::caller::bind(work)).await.map_err(|error| ApiError::internal(error.to_string()))
+    pollux_panics::spawn_blocking(crate::caller::bind(work))
+        .await
+        .map_err(|error| ApiError::internal(error.to_string()))
 }
 
 /// [`encode`] for a value that grows with the cluster.

@@ -15,6 +15,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::{Extension, Router};
 use nix::sys::socket::{setsockopt, sockopt};
+use pollux_panics::{WorkKind, contain};
 use tokio::{
     io::AsyncWriteExt,
     net::{TcpListener, TcpStream},
@@ -67,7 +68,8 @@ pub async fn serve(
                 let router = router.clone();
                 let stop = stop.clone();
                 tasks.spawn(async move {
-                    Box::pin(connection(stream, from, acceptor, router, stop)).await;
+                    // Anybody can reach the parsers of TLS and HTTP. A panic in them only closes this connection.
+                    let _ = contain(WorkKind::Request, connection(stream, from, acceptor, router, stop)).await;
                     drop(permit);
                 });
             }

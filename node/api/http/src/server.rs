@@ -3,21 +3,30 @@
 //! The daemon calls [`serve`] once and cancels the token when it stops. Each connection is a tracked task, so none
 //! outlives the server.
 
-use std::{io, path::Path, sync::Arc, time::Duration};
+use std::{convert::Infallible, io, path::Path, sync::Arc, time::Duration};
 
-use axum::Router;
+use axum::{
+    Router,
+    response::{IntoResponse as _, Response},
+};
 use futures::FutureExt as _;
-use hyper::server::conn::http1;
+use hyper::{
+    Request,
+    body::Incoming,
+    server::conn::http1,
+    service::{Service as _, service_fn},
+};
 use hyper_util::{
     rt::{TokioIo, TokioTimer},
     service::TowerToHyperService,
 };
 use pollux_api::ApiError;
+use pollux_panics::{Panicked, WorkKind, contain};
 use tokio::{net::TcpListener, sync::Semaphore, time};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info, warn};
 
-use super::{ApiBackend, console::Duplex, routes, unix_socket_listener::ApiSocket};
+use super::{ApiBackend, console::Duplex, dispatch::ErrorResponse, routes, unix_socket_listener::ApiSocket};
 
 pub use super::unix_socket_listener::ApiServeError;
 
@@ -86,8 +95,9 @@ async fn accept_loop<S: Duplex + 'static, F: Future<Output = io::Result<S>>>(
             // If both are ready, `run_until_cancelled` prefers the connection.
             _ if stop.is_cancelled() => break,
             Ok(stream) => {
-                let connection = serve_connection(stream, router.clone(), stop.clone());
-                tasks.spawn(connection.map(move |()| drop(permit)));
+                // This outer boundary is for the HTTP parser. Its client gets no response.
+                let connection = contain(WorkKind::Request, serve_connection(stream, router.clone(), stop.clone()));
+                tasks.spawn(connection.map(move |_| drop(permit)));
             }
             Err(error) => {
                 warn!(%error, "a connection {purpose} could not be accepted");
@@ -117,12 +127,25 @@ pub async fn serve_metrics(backend: Arc<dyn ApiBackend>, listener: TcpListener, 
     finish_requests(&tasks, "scrapes").await;
 }
 
+/// Handles one request, including its authentication. A panic fails only this request (safety rule 36), which leaves
+/// no more undone than if its client had disconnected.
+async fn respond(router: Router, request: Request<Incoming>) -> Result<Response, Infallible> {
+    let is_read = request.method().is_safe();
+    let handling = async move { TowerToHyperService::new(router).call(request).await };
+    let error = match contain(WorkKind::Request, handling).await {
+        Ok(response) => return response,
+        Err(panicked) if is_read => ApiError::internal(panicked.to_string()),
+        Err(panicked) => ApiError::unknown(format!("{panicked}: the change may or may not have happened")),
+    };
+    Ok(ErrorResponse(error.hint(Panicked::HINT)).into_response())
+}
+
 /// Serves one connection. At shutdown it completes the in-flight request and accepts no more.
 pub(crate) async fn serve_connection(stream: impl Duplex + 'static, router: Router, stop: CancellationToken) {
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(Duration::from_millis(HEAD_MS_MAX))
-        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router))
+        .serve_connection(TokioIo::new(stream), service_fn(move |request| respond(router.clone(), request)))
         .with_upgrades();
     let mut connection = std::pin::pin!(connection);
     let result = tokio::select! {

@@ -59,6 +59,8 @@ pub enum ProblemCode {
     NodeSuspect,
     /// A node is down.
     NodeDown,
+    /// A daemon has survived a panic within the last hour.
+    DaemonPanicked,
     /// A host cannot track its guests' writes, so they cannot migrate.
     NoDirtyTracking,
     /// A host cannot fence NICs.

@@ -155,7 +155,12 @@ mod held {
 
     /// True, once, if a test asked for this.
     pub fn once(place: Failpoint) -> bool {
-        DIR.get().is_some_and(|dir| fs::remove_file(dir.join(place.name())).is_ok())
+        consume(place.name())
+    }
+
+    /// Deletes a test's file. True if it was there.
+    pub(crate) fn consume(name: &str) -> bool {
+        DIR.get().is_some_and(|dir| fs::remove_file(dir.join(name)).is_ok())
     }
 
     /// Waits here for as long as a test wants.
@@ -191,4 +196,6 @@ mod held {
     pub async fn at(_: Failpoint) {}
 }
 
+#[cfg(feature = "for-tests")]
+pub(crate) use held::consume;
 pub use held::{at, look_in, once};

@@ -29,6 +29,7 @@ mod healing;
 mod host_paths;
 mod host_secrets;
 mod images;
+mod job_boundary;
 mod jobs;
 mod leader_adapter;
 mod lifecycle;

@@ -3,6 +3,7 @@
 use std::{num::NonZeroUsize, time::Duration};
 
 use pollux_api::{ApiError, ErrorCode, EventView, EventsQuery, EventsView, ListQuery, SearchWords, VmView, VolumeView};
+use pollux_failpoints::injected_panics::PanicPoint;
 use pollux_http::blocking;
 use pollux_state::{ClusterState, event::ClusterEvent, id::NodeId};
 
@@ -26,6 +27,7 @@ impl VmService {
 
         let listed = state.clone();
         let (ids, status_query) = blocking(move || {
+            PanicPoint::VmList.reach();
             let vms = listed.vms.values().filter(|vm| node.is_none_or(|node| vm.location() == node));
             let vms = vms
                 .filter(|vm| visibility::vm(vm) && query.matches_tags(|tag| vm.spec.annotations().tags.contains(tag)));

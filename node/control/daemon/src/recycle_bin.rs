@@ -7,7 +7,7 @@ use pollux_state::{
     vm::Vm, volume::Volume,
 };
 
-use crate::{name_list_format::derived_volume_name, services::RecycleBinService};
+use crate::{job_boundary::contain_job, name_list_format::derived_volume_name, services::RecycleBinService};
 
 impl RecycleBin for RecycleBinService {
     /// Lists the deleted VMs and volumes that can still be brought back, oldest first.
@@ -59,7 +59,7 @@ impl RecycleBin for RecycleBinService {
 
         // The steps run detached, so they continue if the client leaves.
         let service = self.clone();
-        let undelete = Box::pin(async move {
+        let undelete = contain_job(async move {
             for step in steps {
                 service.cluster.propose(step).await?;
             }

@@ -22,6 +22,7 @@ use pollux_state::{
 
 use crate::{
     api_errors::starting_error,
+    job_boundary::contain_job,
     name_list_format::derived_volume_name,
     name_lookup::find_vm,
     peers::rpc::SnapshotVolumesRpcRequest,
@@ -139,7 +140,7 @@ impl Snapshots for SnapshotService {
     async fn clone_snapshot(&self, request: CloneSnapshot) -> Result<SnapshotCloneResultView, ApiError> {
         // It may take minutes, and a client that leaves must not leave half a clone.
         let service = self.clone();
-        let cloning = inherit_caller(Box::pin(async move { service.run_clone(request).await }));
+        let cloning = inherit_caller(contain_job(async move { service.run_clone(request).await }));
         let cloned = self.local.require_volumes()?.run_detached(cloning).await;
         cloned.unwrap_or_else(|| Err(ApiError::unknown("the daemon is stopping").hint("see `pollux volume list`")))
     }
@@ -196,7 +197,7 @@ impl SnapshotService {
             Ok(view)
         };
 
-        let cloned = Box::pin(cloning).await;
+        let cloned = contain_job(cloning).await;
         if cloned.is_err() {
             discard_volumes(&self.cluster, &created.into_values().collect::<Vec<_>>()).await;
         }

@@ -90,5 +90,5 @@ async fn transfer(connection: &mut AsyncSmtpConnection, mail: &Message) -> Resul
 
 /// Reads the host's trusted certificates, which must not block the runtime.
 async fn tls_parameters(host: String) -> Result<TlsParameters, DeliveryError> {
-    Ok(tokio::task::spawn_blocking(|| TlsParameters::new(host)).await.map_err(io::Error::other)??)
+    Ok(pollux_panics::spawn_blocking(|| TlsParameters::new(host)).await.map_err(io::Error::other)??)
 }

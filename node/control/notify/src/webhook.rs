@@ -35,7 +35,7 @@ pub(crate) async fn post(url: &str, json: String) -> Result<(), DeliveryError> {
     let stream = connecting.await.map_err(|_| DeliveryError::Timeout(CONNECT_TIMEOUT))??;
     let stream = if url.scheme() == "https" {
         let name = ServerName::try_from(host).map_err(|_| AddressError::Webhook)?;
-        let config = tokio::task::spawn_blocking(tls_config).await.map_err(io::Error::other)??;
+        let config = pollux_panics::spawn_blocking(tls_config).await.map_err(io::Error::other)??;
         Either::Left(TlsConnector::from(Arc::new(config)).connect(name, stream).await?)
     } else {
         Either::Right(stream)

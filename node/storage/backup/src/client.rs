@@ -89,7 +89,7 @@ impl WorkerProgram {
         with: OpenWith,
     ) -> Result<(BackupWorker, RepositoryKeys), WorkerError> {
         let program = self.clone();
-        let started = async { tokio::task::spawn_blocking(move || program.spawn()).await? };
+        let started = async { pollux_panics::spawn_blocking(move || program.spawn()).await? };
         let (socket, child) = started.await.map_err(|error: io::Error| {
             WorkerError::new(WorkerErrorKind::Crashed, format!("cannot start the backup process: {error}"))
         })?;
@@ -250,7 +250,7 @@ impl BackupWorker {
 
         let is_short = json.len() <= INLINE_JSON_BYTES_MAX;
         let parse = move || serde_json::from_slice::<Result<T, WorkerError>>(&json).map_err(broken)?;
-        let reply = if is_short { parse()? } else { tokio::task::spawn_blocking(parse).await.map_err(broken)?? };
+        let reply = if is_short { parse()? } else { pollux_panics::spawn_blocking(parse).await.map_err(broken)?? };
         Ok((reply, data))
     }
 }

@@ -4,6 +4,7 @@ use std::{
     fs::File,
     io::{self, Read, Write as _},
     os::unix::fs::FileExt as _,
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     path::{Path, PathBuf},
     process::{Child, ChildStdout, Output, Stdio},
     sync::mpsc::{self, Receiver, RecvTimeoutError},
@@ -177,13 +178,17 @@ fn run<T>(
         let watching = scope.spawn(move || kill_after(child, time_max, &ended));
         let feeding = scope.spawn(|| feed(file, input));
         // Closing the output ends the program, and so the thread.
-        let consumed = consume(output);
-        let fed = feeding.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        let consumed = catch_unwind(AssertUnwindSafe(|| consume(output)));
+        let fed = feeding.join().unwrap_or_else(|panic| resume_unwind(panic));
         drop(running);
-        let timed_out = watching.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        let timed_out = watching.join().unwrap_or_else(|panic| resume_unwind(panic));
         (fed, consumed, timed_out)
     });
-    Ok(Unpacking { fed, consumed, timed_out, exit: child.wait_with_output()? })
+
+    // The daemon may survive a panic, so that waits until the program has been reaped.
+    let exit = child.wait_with_output();
+    let consumed = consumed.unwrap_or_else(|panic| resume_unwind(panic));
+    Ok(Unpacking { fed, consumed, timed_out, exit: exit? })
 }
 
 /// Kills `child` and returns true, unless the sender of `ended` is dropped within `time_max`.

@@ -64,7 +64,7 @@ impl DiskDigest {
 
     /// Adds pieces of data outside the runtime.
     async fn with(mut self, pieces: Vec<(u64, Bytes)>) -> Result<Self, ImageConvertError> {
-        let added = tokio::task::spawn_blocking(move || {
+        let added = pollux_panics::spawn_blocking(move || {
             for (offset, data) in &pieces {
                 self.add(*offset, data);
             }

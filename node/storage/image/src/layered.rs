@@ -329,5 +329,5 @@ impl LayeredImage {
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ImportSourceError> + Send + 'static,
 ) -> Result<T, ImageConvertError> {
-    Ok(tokio::task::spawn_blocking(work).await.map_err(ImageConvertError::io("reading the image"))??)
+    Ok(pollux_panics::spawn_blocking(work).await.map_err(ImageConvertError::io("reading the image"))??)
 }

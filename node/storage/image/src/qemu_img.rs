@@ -172,7 +172,7 @@ impl QemuImg {
             sys::inherit(&mut command, input.others);
         }
         // The closure drops the command, which holds our copies of the child's descriptors.
-        let starting = tokio::task::spawn_blocking(move || command.spawn());
+        let starting = pollux_panics::spawn_blocking(move || command.spawn());
         let started = starting.await.unwrap_or_else(|error| Err(error.into()));
         let mut child = started.map_err(|source| QemuImgError::Start { program: self.program.clone(), source })?;
 

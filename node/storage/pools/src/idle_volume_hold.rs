@@ -2,6 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
+use pollux_failpoints::injected_panics::PanicPoint;
 use pollux_mirror::MirrorLimits;
 use pollux_state::{
     ApplyOutcome, ClusterState, Command, Refusal, VolumeCommand,
@@ -41,13 +42,38 @@ impl fmt::Debug for VolumeHoldError {
 }
 
 /// A volume that this node holds. If this is dropped, this incarnation of the daemon keeps holding the volume;
-/// [`HeldIdleVolume::release`] gives it up.
+/// [`HeldIdleVolume::release`] gives it up, and so does a panic.
 pub struct HeldIdleVolume {
+    disk: Volume,
+    handle: VolumeHandle,
+    /// Dropped last: the writer ends before its right to write.
+    hold: CommittedHold,
+}
+
+/// A hold as the log has it.
+struct CommittedHold {
     storage: NodeStorage,
     id: VolumeId,
     generation: Generation,
-    disk: Volume,
-    handle: VolumeHandle,
+}
+
+impl CommittedHold {
+    fn release_command(&self, done: bool) -> Command {
+        Command::Volume(VolumeCommand::ReleaseHold { volume: self.id, expect: self.generation, done })
+    }
+}
+
+impl Drop for CommittedHold {
+    fn drop(&mut self) {
+        // The daemon survives a job's panic (safety rule 36), and would hold the volume until its next restart.
+        if std::thread::panicking() {
+            let storage = self.storage.clone();
+            let release = self.release_command(false);
+            self.storage.spawn_task(async move {
+                storage.propose(release).await;
+            });
+        }
+    }
 }
 
 impl HeldIdleVolume {
@@ -65,7 +91,7 @@ impl HeldIdleVolume {
     /// The generation under which it is held.
     #[must_use]
     pub fn generation(&self) -> Generation {
-        self.generation
+        self.hold.generation
     }
 
     /// Releases the hold. `done`: the work is complete. An unfinished import leaves a partial disk, which no VM gets.
@@ -73,16 +99,15 @@ impl HeldIdleVolume {
     /// # Errors
     /// The log's refusal, with names instead of IDs: another node now has the volume.
     pub async fn release(self, done: bool) -> Result<(), VolumeHoldError> {
-        let Self { storage, id, generation, mut disk, handle: _ } = self;
+        let Self { mut disk, handle: _, hold } = self;
         // Records that all replicas are equal, if they are, so that the next user has nothing to copy.
         disk.finish(Duration::from_millis(FINISH_MS_MAX)).await;
         // The writer ends before its right to write.
         drop(disk);
 
-        let command = VolumeCommand::ReleaseHold { volume: id, expect: generation, done };
-        match storage.propose(Command::Volume(command)).await.into_result() {
+        match hold.storage.propose(hold.release_command(done)).await.into_result() {
             Ok(_) => Ok(()),
-            Err(refusal) => Err(VolumeHoldError::Refused(Box::new(refusal), storage.state())),
+            Err(refusal) => Err(VolumeHoldError::Refused(Box::new(refusal), hold.storage.state())),
         }
     }
 }
@@ -93,21 +118,22 @@ impl NodeStorage {
     /// # Errors
     /// The log refuses, or too few replicas can be reached.
     pub async fn hold(&self, id: VolumeId, purpose: VolumeHoldPurpose) -> Result<HeldIdleVolume, VolumeHoldError> {
+        PanicPoint::VolumeHold.reach();
         let outcome = self.acquire_hold(id, purpose).await?.into_result();
         let outcome = outcome.map_err(|refusal| VolumeHoldError::Refused(Box::new(refusal), self.state()))?;
         let ApplyOutcome::NewGeneration(generation) = outcome else {
             return Err(VolumeHoldError::Unexpected(Box::new(outcome)));
         };
+        let hold = CommittedHold { storage: self.clone(), id, generation };
 
         // The leader applies the entry first.
         let state = self.wait_for_generation(id, generation).await?;
         let volume = volume_at_generation(&state, id, generation).ok_or(VolumeHoldError::NotFound(id))?;
         match self.start_volume(&state, volume, None, MirrorLimits::default()).await {
-            Ok((disk, handle)) => Ok(HeldIdleVolume { storage: self.clone(), id, generation, disk, handle }),
+            Ok((disk, handle)) => Ok(HeldIdleVolume { disk, handle, hold }),
             Err(error) => {
                 // Otherwise this incarnation would keep holding it.
-                let command = VolumeCommand::ReleaseHold { volume: id, expect: generation, done: false };
-                self.propose(Command::Volume(command)).await;
+                self.propose(hold.release_command(false)).await;
                 Err(VolumeHoldError::Start(error, Arc::clone(&state)))
             }
         }

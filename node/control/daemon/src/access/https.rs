@@ -14,6 +14,7 @@ use pollux_http::{
     ApiBackend,
     https::{self, ServerConfig},
 };
+use pollux_panics::{Panicked, RESTART_DELAY, WorkKind, contain};
 use pollux_state_dir::dir;
 use pollux_wire::rpc_error_codes::{BoxError, RemoteError};
 use tokio::{net::TcpListener, sync::watch, time::sleep};
@@ -50,6 +51,8 @@ pub(crate) enum HttpsError {
     NoCertificate(#[source] BoxError),
     #[error(transparent)]
     Authority(#[from] ApiError),
+    #[error(transparent)]
+    Panicked(Panicked),
 }
 
 /// Settings of a node's HTTPS API.
@@ -97,8 +100,20 @@ pub(crate) async fn run(
             closed.run_until_cancelled(wait_for_users(&service.cluster, false)).await;
             closed.cancel();
         };
-        tokio::join!(Box::pin(serve(service, backend.clone(), settings, &closed)), last_user_removed);
-        set_status(service, Err(HttpsError::NoUsers));
+        let serving = async {
+            let served = contain(WorkKind::Service, serve(service, backend.clone(), settings, &closed)).await;
+            // After a panic, this ends the connections, which the next listener's limits would not count.
+            closed.cancel();
+            served
+        };
+        let (served, ()) = tokio::join!(serving, last_user_removed);
+        match served {
+            Ok(()) => set_status(service, Err(HttpsError::NoUsers)),
+            Err(panicked) => {
+                set_status(service, Err(HttpsError::Panicked(panicked)));
+                stop.run_until_cancelled(sleep(RESTART_DELAY)).await;
+            }
+        }
     }
 }
 
@@ -194,7 +209,7 @@ async fn cluster_credential(service: &AccessService) -> Result<HttpsServerKeyAnd
         Ok(new) => {
             let to_save = new.clone();
             // The certificate works without the file. If it is not saved, the next call only requests another.
-            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || dir::write_json(&path, &to_save)).await {
+            if let Ok(Err(error)) = pollux_panics::spawn_blocking(move || dir::write_json(&path, &to_save)).await {
                 tracing::warn!(%error, "cannot save the HTTPS certificate");
             }
             Ok(new)

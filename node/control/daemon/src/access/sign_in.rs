@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use pollux_api::{ApiError, ErrorCode, UserView};
 use pollux_auth::ApiKeySecret;
+use pollux_failpoints::injected_panics::PanicPoint;
 use pollux_http::SignIn;
 use pollux_state::{AccessCommand, UnixMs};
 
@@ -37,6 +38,7 @@ impl SignIn for AccessService {
         key: [u8; 32],
         lifetime: Duration,
     ) -> BoxFuture<'_, Result<(), ApiError>> {
+        PanicPoint::SignIn.reach();
         Box::pin(self.change_sessions(AccessCommand::BeginSession {
             cookie,
             key,

@@ -9,6 +9,7 @@ use pollux_api::{
 use pollux_backup::{BackupDisk, BackupInfo, BackupWorker, DiskContents};
 use pollux_disk::nbd::{self, NbdServeOptions};
 use pollux_http::{Backups, blocking, caller::inherit_caller, console::Duplex};
+use pollux_panics::{WorkKind, contain};
 use pollux_state::{
     ApplyOutcome, BackupCommand, ClusterState, Refusal,
     backup::{
@@ -29,8 +30,8 @@ use super::{
     workers::{self, destination, find_repository, wait_for_worker_slot, worker_error},
 };
 use crate::{
-    api_errors::refusal_error, host_paths::check_host_paths, name_lookup::find_vm, peers::rpc::ask,
-    services::BackupService, visibility,
+    api_errors::refusal_error, host_paths::check_host_paths, job_boundary::contain_job, name_lookup::find_vm,
+    peers::rpc::ask, services::BackupService, visibility,
 };
 
 impl Backups for BackupService {
@@ -93,7 +94,7 @@ impl Backups for BackupService {
         let id = parse_id(id)?;
         let service = self.clone();
         // It goes on if the client leaves, so that no half-made VM remains.
-        let restore = Box::pin(async move { service.restore_vm(&repository, id, request, None).await });
+        let restore = contain_job(async move { service.restore_vm(&repository, id, request, None).await });
         self.local.require_volumes()?.run_detached(inherit_caller(restore)).await.unwrap_or_else(|| {
             Err(ApiError::unknown("the daemon is stopping; the VM may have been created").hint("see `pollux vm list`"))
         })
@@ -271,8 +272,9 @@ pub(crate) async fn serve_disk(
         UnixStream::pair().map_err(|error| ApiError::internal(format!("cannot create a socket: {error}")))?;
     service.local.require_volumes()?.spawn_task(async move {
         let options = NbdServeOptions { name: contents.name.clone(), read_only: true };
-        nbd::serve(server, &mut BackupDisk::new(open.worker.clone(), contents), &options, &CancellationToken::new())
-            .await;
+        let mut disk = BackupDisk::new(open.worker.clone(), contents);
+        // After a panic, the client sees its connection close.
+        let _ = contain(WorkKind::Request, nbd::serve(server, &mut disk, &options, &CancellationToken::new())).await;
     });
     Ok(Box::new(client))
 }

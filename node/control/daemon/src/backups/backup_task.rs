@@ -20,6 +20,7 @@ use pollux_backup::{
     change_id,
 };
 use pollux_disk::poll_idle;
+use pollux_failpoints::injected_panics::PanicPoint;
 use pollux_mirror::VolumeChunkSet;
 use pollux_pools::{HeldIdleVolume, NodeStorage};
 use pollux_state::{
@@ -189,6 +190,7 @@ impl BackupPass<'_> {
         let scratch_files = self.create_scratch_files().await?;
 
         let pause = self.pause_guest().await?;
+        PanicPoint::BackupPaused.reach();
         let time = self.service.cluster.wall.now();
         let copies = self.take_point_in_time_views(id, time, plan, handles, scratch_files).await?;
         let state = self.service.cluster.applied();

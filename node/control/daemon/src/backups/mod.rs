@@ -40,7 +40,7 @@ pub(crate) async fn run(service: &BackupService) {
     if !service.cluster.is_witness() {
         tokio::join!(
             Box::pin(runner::run(service)),
-            Box::pin(secrets::synchronize(service)),
+            pollux_panics::supervise(|| secrets::synchronize(service)),
             service.node_backups.readers.close_idle()
         );
     }

@@ -13,7 +13,7 @@ use pollux_state::{backup::BackupRepository, volume_restore::VolumeRestore};
 use pollux_wire::rpc_error_codes::BoxError;
 
 use super::workers::{self, repository_by_id, worker_error};
-use crate::{api_errors::starting_error, node_backups::OpenBackup, services::BackupService};
+use crate::{api_errors::starting_error, job_boundary::contain_job, node_backups::OpenBackup, services::BackupService};
 
 /// The reader of a backup, which is started if necessary.
 pub(super) async fn open_backup(
@@ -52,7 +52,7 @@ impl RestoreSource for DaemonRestoreSource {
         let repository = repository_by_id(&service.cluster, source.repository)?;
 
         // Opening goes on if the volume stops, as after a start that could not wait for it, so the next start succeeds.
-        let opening = Box::pin({
+        let opening = contain_job({
             let service = service.clone();
             let repository = repository.clone();
             let backup = source.backup;

@@ -21,6 +21,7 @@ use pollux_state::{
 use super::{definition::Definition, reading::reopen_backup, views::backup_id};
 use crate::{
     api_errors::refusal_error,
+    job_boundary::contain_job,
     name_list_format::{derived_volume_name, format_names},
     services::BackupService,
     snapshots::wait_cloned,
@@ -92,7 +93,7 @@ impl BackupService {
             protection = new.protection;
             self.cluster.propose(create).await.map(drop)
         };
-        let created = Box::pin(created).await;
+        let created = contain_job(created).await;
         journal.close(&self.cluster, created).await?;
 
         // The command that creates a VM has no affinity rules or protection, so they are set afterwards.

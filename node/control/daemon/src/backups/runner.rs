@@ -20,7 +20,9 @@ use super::{
     task_error::{TaskError, unless_cancelled},
     workers::repository_by_id,
 };
-use crate::{cluster_handle::ClusterHandle, local_runtime::LocalRuntime, services::BackupService};
+use crate::{
+    cluster_handle::ClusterHandle, job_boundary::contain_job, local_runtime::LocalRuntime, services::BackupService,
+};
 
 /// Backups that one host makes at the same time. It also runs one restore test, and one other task.
 const BACKUPS_MAX: usize = 2;
@@ -175,7 +177,7 @@ async fn attempt(service: &BackupService, me: Owner, id: BackupTaskId, cancel: &
     };
 
     service.node_backups.set_phase(id, "opening the repository", 0);
-    let error = match Box::pin(execute(service, &task, cancel)).await {
+    let error = match contain_job(execute(service, &task, cancel)).await {
         Ok(result) => return report(&service.cluster, me, id, result).await,
         // The task has ended, is for another host, or must start over, so the error is not its result.
         Err(_) if cancel.is_cancelled() => return,

@@ -3,6 +3,8 @@
 use pollux_api::ApiError;
 use tokio_util::sync::CancellationToken;
 
+use crate::job_boundary::contain_job;
+
 #[derive(Debug)]
 pub(super) enum TaskError {
     /// Another attempt may succeed, such as after the VM's migration.
@@ -16,11 +18,11 @@ impl From<ApiError> for TaskError {
     }
 }
 
-/// Runs `work` unless the task is cancelled first.
+/// Runs `work` unless the task is cancelled first. A panic gets the same cleanup as a cancellation, and fails the task.
 pub(super) async fn unless_cancelled<T>(
     cancel: &CancellationToken,
     work: impl Future<Output = Result<T, TaskError>>,
 ) -> Result<T, TaskError> {
-    let result = cancel.run_until_cancelled(Box::pin(work)).await;
+    let result = cancel.run_until_cancelled(contain_job(work)).await;
     result.unwrap_or_else(|| Err(TaskError::Interrupted("it is no longer for this host".into())))
 }

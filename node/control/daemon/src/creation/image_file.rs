@@ -27,6 +27,7 @@ use super::{CreationJob, NewVolume, NewVolumeSource};
 use crate::{
     api_errors::{hold_error, refusal_error},
     host_paths::check_host_paths,
+    job_boundary::contain_job,
     jobs::{UnpackedFiles, finish_with_uploads},
     services::CreationService,
     storage::{
@@ -137,7 +138,8 @@ impl CreationService {
             };
             self.create_from(image, file, volume, &job, journal).await
         };
-        let result = Box::pin(importing).await;
+        // Unwinding any further would delete large files on a thread of the runtime.
+        let result = contain_job(importing).await;
 
         if let Some(files) = unpacked_files {
             blocking(move || drop(files)).await?;

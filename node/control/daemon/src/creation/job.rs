@@ -7,6 +7,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::{NewVolume, NewVolumeSource, PlannedVm};
 use crate::{
+    job_boundary::contain_job,
     jobs::{ContentStream, TransferProgress},
     services::{CreationService, TransferService},
     storage::transfers::{durable_job::PendingJob, report_during},
@@ -117,7 +118,7 @@ impl CreationService {
         &self,
         work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let result = self.local.require_volumes()?.run_detached(inherit_caller(work)).await;
+        let result = self.local.require_volumes()?.run_detached(inherit_caller(contain_job(work))).await;
         result.unwrap_or_else(|| Err(ApiError::unknown("the daemon is stopping").hint("see `pollux volume list`")))
     }
 }

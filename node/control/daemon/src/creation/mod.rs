@@ -36,6 +36,7 @@ pub(crate) use self::{
 };
 use crate::{
     api_errors::hold_error,
+    job_boundary::contain_job,
     services::CreationService,
     storage::{pools, transfers::convert_error, vm_creation_journal::VmCreationJournal, wait_for_replicas},
 };
@@ -127,9 +128,9 @@ impl CreationService {
         afterwards: impl Future<Output = Result<(), ApiError>>,
     ) -> Result<(), ApiError> {
         let mut journal = self.journal(volumes.first().map_or("", |volume| &volume.name));
-        let mut result = Box::pin(self.fill_volumes(&volumes, &mut job, &mut journal)).await;
+        let mut result = contain_job(self.fill_volumes(&volumes, &mut job, &mut journal)).await;
         if result.is_ok() {
-            result = afterwards.await;
+            result = contain_job(afterwards).await;
         }
         close_files(volumes).await;
         journal.close(&self.cluster, result).await

@@ -5,6 +5,7 @@ use pollux_state::{ClusterState, smbios_uuid::SmbiosUuid};
 
 use super::{CreationJob, NewVolume, close_files};
 use crate::{
+    job_boundary::contain_job,
     services::CreationService,
     storage::{nvram::FIRMWARE, vm_creation_journal::VmCreationJournal},
     vms::create_vm::ValidatedNewVm,
@@ -63,7 +64,7 @@ impl CreationService {
             let request = self.create_nvram(&plan, &mut journal).await?;
             self.commit_vm(request, plan.new.uuid, &journal).await
         };
-        let result = Box::pin(creating).await;
+        let result = contain_job(creating).await;
         close_files(plan.new.volumes).await;
         Box::pin(journal.close(&self.cluster, result)).await
     }

@@ -18,6 +18,7 @@ use pollux_failpoints::{failpoints, safeguard_switches};
 use pollux_http::server;
 use pollux_image::{QemuImg, QemuImgLimits};
 use pollux_link::{BandwidthBudget, ClusterCa, NodeTlsIdentity, PeerMembershipRole, QuicEndpoint, QuicEndpointOptions};
+use pollux_panics::supervise;
 use pollux_pools::{NodeStorage, ScrubSettings};
 use pollux_raft::{Consensus, ConsensusConfig, RaftStoreLocation};
 use pollux_stamps::IdGenerator;
@@ -112,7 +113,7 @@ pub fn run(config: DaemonRunConfig) -> LocalBoxFuture<'static, Result<(), Daemon
 
 /// Sets up the process, and runs the daemon with real signals and QEMU.
 async fn run_on_this_host(config: DaemonRunConfig) -> Result<(), DaemonRunError> {
-    abort_on_panic();
+    pollux_panics::install_hook();
     raise_open_file_limit();
     let shutdown = ShutdownSignal::listen()?;
 
@@ -202,9 +203,9 @@ impl RunningDaemon {
         // A separate task, so that neither untrusted clients nor certificate I/O block the rest.
         let served = TaskTracker::new().spawn(async move {
             let port = Box::pin(https::run(&daemon.access, daemon.clone(), settings.as_ref(), &stop));
-            tokio::join!(port, stop.run_until_cancelled(daemon.transfers.uploads.sweep()));
+            tokio::join!(port, stop.run_until_cancelled(supervise(|| daemon.transfers.uploads.sweep())));
         });
-        // A panic ends the process.
+        // A panic is either contained, or ends the process.
         let _ = served.await;
     }
 
@@ -241,8 +242,9 @@ impl RunningDaemon {
 
     /// Counts events for the metrics, samples the resource usage, and watches for stalls of the async runtime.
     async fn monitor(&self) {
+        let monitoring = &self.daemon.monitoring;
         let counted =
-            join(metrics_collector::count_events(&self.daemon.monitoring), usage::watch(&self.daemon.monitoring));
+            join(supervise(|| metrics_collector::count_events(monitoring)), supervise(|| usage::watch(monitoring)));
         // A task of its own, so that it runs on the workers that it watches.
         let stalls = TaskTracker::new()
             .spawn(self.api_stop.clone().run_until_cancelled_owned(metrics::async_runtime_stalls::watch()));
@@ -255,8 +257,8 @@ impl RunningDaemon {
         let work = join4(
             Box::pin(pollux_leader::lead(&self.daemon.leader)),
             Box::pin(notifications::run(&self.daemon.notifications)),
-            Box::pin(host_secrets::synchronize(&self.daemon.secrets, &self.daemon.access)),
-            Box::pin(backups::lead(&self.daemon.cluster)),
+            supervise(|| host_secrets::synchronize(&self.daemon.secrets, &self.daemon.access)),
+            supervise(|| backups::lead(&self.daemon.cluster)),
         );
         self.guests_off.run_until_cancelled(work).await;
     }
@@ -578,14 +580,4 @@ fn raise_open_file_limit() {
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
         tracing::warn!(%error, "cannot raise the limit on open files");
     }
-}
-
-/// Makes a failed assertion end the whole process, not one task: "stopping is safe" holds only for a whole daemon,
-/// because the kernel ends its machines with it.
-fn abort_on_panic() {
-    let report = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |info| {
-        report(info);
-        std::process::abort();
-    }));
 }

@@ -57,6 +57,7 @@ metrics! {
     BUILD_INFO = Gauge "pollux_build_info" ["version qemu accelerator"] "Always 1 once the daemon has started; the labels name the versions on this node.";
     INCARNATION = Gauge "pollux_node_incarnation" [""] "Incarnation of the daemon: the number of its starts; 0 until the cluster has recorded this one.";
     RUNTIME_STALL = Histogram "pollux_runtime_stall_seconds" [""] "Stalls of the daemon of 0.2 s or more, which delay heartbeats and guest traffic.";
+    PANICS = Counter "pollux_panics_total" ["work"] "Panics that the daemon has survived, by the kind of work that they ended. Each is a bug.";
 
     VMS = Gauge "pollux_vms" ["phase"] "VMs of the cluster by ownership, as known on this node.";
     VMS_HERE = Gauge "pollux_vms_here" ["runtime"] "VMs that this node owns, by their current state.";

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use pollux_link::Counters;
 use pollux_net::FrameCounters;
+use pollux_panics::WorkKind;
 use pollux_raft::ElectionStats;
 use pollux_vm::events_and_effects::MigrationProgress;
 use pollux_wire::limits::PAGE_BYTES;
@@ -11,7 +12,7 @@ use pollux_wire::limits::PAGE_BYTES;
 use super::{
     BUILD_INFO, CONNECTIONS, ELECTIONS, FAILOVER_OUTAGE, FAILOVER_PROVEN, FAULT_ON_PURPOSE, GATE_BYTES, GATE_FRAMES,
     HAS_LEADER, INCARNATION, IS_LEADER, LOG_FREE, LOG_INDEX, LOG_WRITABLE, MOVE_DIRTY, MOVE_PENDING, MOVE_RATE,
-    MOVES_UNDER_WAY, PEERS, QEMU_PROCESSES, REFUSALS, SERVED, SPURIOUS_ELECTIONS, TERM, TERMS, TOUCHED, VMS,
+    MOVES_UNDER_WAY, PANICS, PEERS, QEMU_PROCESSES, REFUSALS, SERVED, SPURIOUS_ELECTIONS, TERM, TERMS, TOUCHED, VMS,
     VMS_AT_RISK, VMS_FAILING, VMS_HERE, VMS_PROTECTED, VMS_UNPROTECTED, VOLUMES, VOTERS,
     per_object::{self, PoolMetricsSample, VolumeMetricsSample},
 };
@@ -113,6 +114,12 @@ impl MetricsSample {
         self.gate();
         self.consensus();
         self.links();
+
+        let panics = pollux_panics::history();
+        for kind in WorkKind::ALL {
+            let count = panics.get(&kind).map_or(0, |record| record.count);
+            ::metrics::counter!(PANICS, "work" => kind.name()).absolute(count);
+        }
     }
 
     /// Renders the per-object metrics, which bypass the recorder.

@@ -9,7 +9,7 @@ use pollux_pools::PoolUsage;
 use pollux_raft::ConsensusStatus;
 use pollux_state::{ClusterState, node::Node};
 
-use super::problems;
+use super::{panics, problems};
 use crate::{
     cluster_handle::{ClusterHandle, DownNodes, READ_MS_MAX, down_nodes},
     healing::status as healing,
@@ -62,8 +62,8 @@ impl MonitoringService {
         pollux_http::blocking(move || crate::visibility::restrict_status(&state, reports.evaluate(&cluster))).await
     }
 
-    /// Problems that the nodes report: stalled VMs, unsaved firmware variables, disconnected NICs, failed links and
-    /// clock skew.
+    /// Problems that the nodes report: stalled VMs, unsaved firmware variables, disconnected NICs, failed links,
+    /// panics and clock skew.
     async fn reported_problems(&self, state: &ClusterState, down: &DownNodes) -> Vec<Problem> {
         let nodes: Vec<&Node> = state.nodes.values().filter(|node| !down.contains(&node.id)).collect();
         let requests = nodes.iter().map(|node| clock_skew::query_node(&self.peers, node.id));
@@ -76,6 +76,9 @@ impl MonitoringService {
             .flat_map(|(node, report)| report.failed_links.iter().map(|(peer, link)| (node.id, *peer, *link)));
 
         let mut found = links::problems(state, down, failed);
+        for (node, report) in nodes.iter().zip(&reports) {
+            found.extend(report.panics.as_ref().map(|reported| panics::problem(&node.name, reported)));
+        }
         found.extend(reports.into_iter().flat_map(|reports| problems::guest_problems(state, reports)));
         found.extend(clock_skew::problems(clocks));
         found

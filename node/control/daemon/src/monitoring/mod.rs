@@ -2,6 +2,7 @@
 
 mod cluster_status;
 pub(crate) mod metrics_collector;
+pub(crate) mod panics;
 pub(crate) mod problems;
 pub(crate) mod usage;
 pub(crate) mod usage_history;

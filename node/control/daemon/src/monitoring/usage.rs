@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, fs};
 use futures::future::join_all;
 use pollux_agent::{HostMemory, hypervisor_traits::GuestResourceUsage};
 use pollux_api::{ApiError, ErrorCode, ResourceUsageSample, UsageView};
+use pollux_failpoints::injected_panics::PanicPoint;
 use pollux_http::ResourceUsage;
 use pollux_state::{ClusterState, id::VmId, node::Node};
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -25,6 +26,7 @@ pub(crate) async fn watch(service: &MonitoringService) {
     every.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         every.tick().await;
+        PanicPoint::UsageSample.reach();
         let vms = guests(service, &service.cluster.applied()).await;
         let ticks = ticks(&fs::read_to_string("/proc/stat").unwrap_or_default()).unwrap_or_default();
         let memory_bytes = HostMemory::read().map_or(0, HostMemory::used_bytes);

@@ -3,8 +3,10 @@
 use pollux_api::{
     AddNotifyChannel, ApiError, ErrorCode, NotificationItem, NotificationKind, NotifyChannelView, Problem, ProblemCode,
 };
+use pollux_failpoints::injected_panics::PanicPoint;
 use pollux_http::Notifications;
 use pollux_notify::{DeliveryError, RejectedRecipients, address, message};
+use pollux_panics::{Panicked, WorkKind, contain};
 use pollux_state::{
     ClusterState, NotifyCommand,
     backup::SecretsId,
@@ -12,7 +14,7 @@ use pollux_state::{
     notifications::{NotifyChannel, NotifyTarget, WebhookFormat},
 };
 
-use crate::{host_secrets, name_lookup::not_found, services::NotificationService};
+use crate::{host_secrets, job_boundary::panic_error, name_lookup::not_found, services::NotificationService};
 
 impl Notifications for NotificationService {
     async fn channels(&self) -> Result<Vec<NotifyChannelView>, ApiError> {
@@ -50,6 +52,7 @@ impl Notifications for NotificationService {
         let rejected = match self.send(channel, vec![item]).await {
             Ok(rejected) => rejected,
             Err(SendError::Secret(error)) => return Err(error),
+            Err(SendError::Panicked(panicked)) => return Err(panic_error(panicked)),
             Err(SendError::Delivery(error)) => {
                 // A refusal means that the server was reached. Otherwise the hint covers all nodes, since any may
                 // become the sender.
@@ -84,6 +87,8 @@ pub(super) enum SendError {
     Secret(ApiError),
     #[error(transparent)]
     Delivery(DeliveryError),
+    #[error(transparent)]
+    Panicked(#[from] Panicked),
 }
 
 impl NotificationService {
@@ -116,9 +121,14 @@ impl NotificationService {
             *secret = host_secrets::fetch(&self.secrets, id).await.map_err(SendError::Secret)?;
         }
 
-        let message =
-            message::compose(&self.cluster.identity.cluster().to_string(), self.cluster.identity.name(), items);
-        pollux_notify::deliver(&target, &message).await.map_err(SendError::Delivery)
+        // A panic counts as a failed delivery, so this channel retries later, and the others are not delayed.
+        let delivery = contain(WorkKind::Notification, async {
+            PanicPoint::Notification.reach();
+            let message =
+                message::compose(&self.cluster.identity.cluster().to_string(), self.cluster.identity.name(), items);
+            pollux_notify::deliver(&target, &message).await
+        });
+        delivery.await?.map_err(SendError::Delivery)
     }
 
     /// Takes the password or URL out of `target`, stores it in a file on the hosts, and returns that file's ID. The

@@ -6,13 +6,15 @@ mod quorum_alert;
 
 pub(crate) use channels::problems;
 
+use pollux_panics::supervise;
+
 use crate::services::NotificationService;
 
 /// Sends notifications for as long as the daemon lives.
 pub(crate) async fn run(service: &NotificationService) {
     tokio::join!(
-        Box::pin(deliveries::record_problems(service)),
-        Box::pin(deliveries::deliver(service)),
+        supervise(|| deliveries::record_problems(service)),
+        supervise(|| deliveries::deliver(service)),
         Box::pin(quorum_alert::run(service))
     );
 }

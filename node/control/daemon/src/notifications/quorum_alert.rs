@@ -8,6 +8,7 @@ use std::{collections::BTreeSet, time::Duration};
 use futures::future::join_all;
 use pollux_api::{NotificationItem, NotificationKind};
 use pollux_notify::message;
+use pollux_panics::{RESTART_DELAY, WorkKind, contain};
 use pollux_state::{ClusterState, id::NodeId};
 use tokio::time::{Instant, sleep};
 
@@ -23,7 +24,15 @@ const ALERT_AFTER: Duration = Duration::from_secs(15);
 /// needs a leader, so it cannot report this. Never returns.
 pub(super) async fn run(service: &NotificationService) {
     let started = Instant::now();
-    let mut alerted = BTreeSet::<String>::new();
+    // It outlasts a panic, or an alert would never get its resolution.
+    let mut alerted = BTreeSet::new();
+    while contain(WorkKind::Service, watch_quorum(service, started, &mut alerted)).await.is_err() {
+        sleep(RESTART_DELAY).await;
+    }
+}
+
+/// `alerted` has the channels that have had the alert, and not yet its resolution.
+async fn watch_quorum(service: &NotificationService, started: Instant, alerted: &mut BTreeSet<String>) {
     loop {
         sleep(POLL_INTERVAL).await;
         let state = service.cluster.applied();

@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use pollux_link::{
     AllowedPeerRoles, PeerRequestHandler, RecvStream, RpcErrorReply, SendStream, TrafficClass, VerifiedPeer,
 };
+use pollux_panics::{WorkKind, contain};
 use pollux_replication::migration_forecast_sample;
 use pollux_state::id::NodeId;
 use pollux_vm::migration_messages::{BandwidthProbeHeader, ControlStreamHeader, PageStreamHeader};
@@ -115,8 +116,16 @@ impl PeerRequestHandler for PeerService {
                 |what: &str, error| tracing::warn!(peer = %node, %error, "another daemon sent a malformed {what}");
             match kind {
                 REPLICA => volumes.serve_session(peer, &header, send, recv).await,
-                CONSOLE => console::serve_peer(daemon.consoles.clone(), &header, recv, send).await,
-                SCREEN => screen::serve_peer(daemon.consoles.clone(), &header, recv, send).await,
+                CONSOLE => {
+                    let _ =
+                        contain(WorkKind::Console, console::serve_peer(daemon.consoles.clone(), &header, recv, send))
+                            .await;
+                }
+                SCREEN => {
+                    let _ =
+                        contain(WorkKind::Console, screen::serve_peer(daemon.consoles.clone(), &header, recv, send))
+                            .await;
+                }
                 VM_CONTROL => match cbor_record::decode::<ControlStreamHeader>(&header, EncodedSizeLimit::Control) {
                     Ok(greeting) => vms.accept_control_stream(peer, greeting, send, recv).await,
                     Err(error) => malformed("migration request", error),

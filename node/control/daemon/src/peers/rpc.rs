@@ -261,6 +261,18 @@ pub(crate) struct GuestProblems {
     /// The links on which a peer does not respond.
     #[serde(default)]
     pub(crate) failed_links: Vec<(NodeId, u8)>,
+    /// The daemon's panics, if one was recent.
+    #[serde(default)]
+    pub(crate) panics: Option<ContainedPanics>,
+}
+
+/// The panics that a daemon has survived since its start.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct ContainedPanics {
+    pub(crate) count: u64,
+    /// The name of a [`pollux_panics::WorkKind`]. Later versions may have more.
+    pub(crate) last_work: String,
+    pub(crate) last_location: String,
 }
 
 /// The key in transit. `Debug` hides it, so that it is never printed by mistake.

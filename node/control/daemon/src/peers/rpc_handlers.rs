@@ -6,8 +6,10 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use pollux_agent::{VmNetworkWarnings, VmRequestError};
 use pollux_api::UserView;
+use pollux_failpoints::injected_panics::PanicPoint;
 use pollux_http::caller;
 use pollux_link::{PeerAddress, PeerMembershipRole, RpcErrorReply};
+use pollux_panics::{WorkKind, contain};
 use pollux_pools::NodeStorage;
 use pollux_replication::{ConsoleLog, lockstep_forecast::EpochForecast};
 use pollux_state::id::{NodeId, VmId, VolumeId};
@@ -25,6 +27,7 @@ use crate::{
     cluster_handle::ClusterHandle,
     daemon::Daemon,
     local_runtime::LocalRuntime,
+    monitoring::panics,
     nodes::ca_key_replication,
     peers::{
         rpc::{GuestProblems, HotplugAction, RequiredState, RpcMethod, RpcRequest, VmRuntimeStatus, ask},
@@ -72,7 +75,9 @@ pub(crate) async fn handle_peer_rpc(
     check_role(role, &rpc)?;
 
     catch_up(&daemon.cluster, &rpc).await?;
-    let response = caller::run_as(user, daemon.handle_rpc(rpc)).await;
+    // The handlers that change a guest do so in tasks of their own, which are outside this boundary.
+    let handled = contain(WorkKind::Request, caller::run_as(user, daemon.handle_rpc(rpc))).await;
+    let response = for_peer(handled).flatten();
     response.map_err(|RemoteError(text)| RpcErrorReply { code: rpc_error_codes::INTERNAL, text })
 }
 
@@ -130,6 +135,7 @@ async fn dispatch(daemon: &Daemon, rpc: RpcRequest) -> Result<Bytes, RemoteError
             json::<ask::VmStatuses>(&vms.into_iter().map(|vm| local_vm_status(&daemon.guests, vm)).collect())
         }
         RpcRequest::ConsoleLog(vm, from) => {
+            PanicPoint::ConsoleLog.reach();
             let ConsoleLog { start, bytes } =
                 daemon.local.vms().and_then(|vms| vms.console_log(vm)).unwrap_or_default().since(from);
             for_peer(cbor_record::encode(&(start, bytes), EncodedSizeLimit::Control))
@@ -252,7 +258,8 @@ fn local_vm_status(service: &LocalGuestService, vm: VmId) -> VmRuntimeStatus {
     }
 }
 
-/// This node's part of the cluster's problems: those of its guests, its failed links, and its clock to detect skew.
+/// This node's part of the cluster's problems: those of its guests, its failed links, its panics, and its clock to
+/// detect skew.
 fn local_problems(service: &LocalGuestService) -> GuestProblems {
     let state = service.cluster.applied();
     let each = |reason: fn(&LocalGuestService, VmId) -> Option<String>| -> BTreeMap<VmId, String> {
@@ -268,6 +275,7 @@ fn local_problems(service: &LocalGuestService) -> GuestProblems {
         stalled: each(stall_reason),
         clock: Some(service.cluster.wall.now()),
         failed_links: service.peers.endpoint.failed_links(),
+        panics: panics::local_report(),
     }
 }
 

@@ -10,6 +10,7 @@ use pollux_cloud_init::{
     network_config, user_data,
 };
 use pollux_disk::{DiskError, DiskOp, DiskOpOutput, ReadSegment, perform};
+use pollux_panics::{Panicked, WorkKind, contain};
 use pollux_pools::{NodeStorage, VolumeHoldError};
 use pollux_state::{
     ClusterState, UnixMs,
@@ -30,6 +31,8 @@ const GENERATIONS_PER_SNAPSHOT: u64 = 2;
 pub(crate) enum CloudInitRewriteError {
     #[error("the daemon is stopping")]
     Stopping,
+    #[error(transparent)]
+    Panicked(#[from] Panicked),
     #[error("unexpected result of a read")]
     UnexpectedOutcome,
     #[error("cannot rewrite the cloud-init disk: {0}")]
@@ -77,8 +80,8 @@ impl CloneIdentity {
     ) -> Result<Option<Vec<String>>, CloudInitRewriteError> {
         let disks = seed_candidates(state, spec);
         let storage = volumes.clone();
-        let written = volumes.run_detached(Box::pin(async move { self.write(&disks, &storage).await })).await;
-        written.unwrap_or(Err(CloudInitRewriteError::Stopping))
+        let writing = contain(WorkKind::Job, async move { self.write(&disks, &storage).await });
+        volumes.run_detached(writing).await.ok_or(CloudInitRewriteError::Stopping)??
     }
 
     /// Rewrites each of `disks` that is a cloud-init seed disk. Returns the configuration keys that were left out, or

@@ -17,6 +17,7 @@
 use std::{convert::Infallible, time::Duration};
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use futures::SinkExt;
 use pollux_agent::{CONSOLES_MAX, ConsoleHandle, hypervisor_traits::ConsoleWriteResult};
 use pollux_api::{
@@ -25,6 +26,7 @@ use pollux_api::{
 };
 use pollux_http::console::{self, Duplex};
 use pollux_link::{PeerAddress, PeerSessionOpenError, RecvStream, SendStream};
+use pollux_panics::{WorkKind, contain};
 use pollux_state::{ClusterState, id::VmId, vm::Vm};
 use pollux_wire::{cbor_record, limits::EncodedSizeLimit, rpc_method_numbers};
 use serde::{Deserialize, Serialize};
@@ -75,7 +77,7 @@ pub(crate) async fn open(
         let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
         let (input, output) = tokio::io::split(theirs);
         let serving = serve(service.clone(), request, input, output);
-        vms.spawn(serving);
+        vms.spawn(contain(WorkKind::Console, serving).map(drop));
         return Ok(Box::new(ours));
     }
 

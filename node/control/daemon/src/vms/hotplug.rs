@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use pollux_agent::{MTU, NETWORK, VLAN, hypervisor_traits::HotplugError};
 use pollux_api::{ApiError, Blocker, ErrorCode, ErrorKind};
+use pollux_failpoints::injected_panics::PanicPoint;
 use pollux_http::caller::inherit_caller;
 use pollux_state::{
     ClusterState, Command, VmCommand,
@@ -65,6 +66,7 @@ pub(crate) async fn hotplug_local(
     let volumes = service.local.volumes().ok_or_else(starting_error)?;
     let service = service.clone();
     let change = async move {
+        PanicPoint::Hotplug.reach();
         let vms = service.local.vms().ok_or_else(starting_error)?;
         // One change at a time for each VM. The lock is refused once the daemon has begun to keep its guests for the
         // next one, which must find exactly the devices in the log (safety rule 22).

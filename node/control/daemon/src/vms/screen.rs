@@ -11,9 +11,11 @@ mod relay_framing;
 mod server;
 mod viewer;
 
+use futures::FutureExt as _;
 use pollux_api::{ApiError, ErrorCode};
 use pollux_http::console::Duplex;
 use pollux_link::{RecvStream, SendStream};
+use pollux_panics::{WorkKind, contain};
 use pollux_state::vm::Vm;
 use pollux_wire::{cbor_record, limits::EncodedSizeLimit};
 use relay_framing::{PIPE_BYTES, ScreenRequest};
@@ -34,7 +36,7 @@ pub(crate) fn open(service: &ConsoleService, vm: &Vm) -> Result<Box<dyn Duplex>,
 
     let vms = service.local.vms().ok_or_else(starting_error)?;
     let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
-    vms.spawn(viewer::follow(service.clone(), vm.id, theirs));
+    vms.spawn(contain(WorkKind::Console, viewer::follow(service.clone(), vm.id, theirs)).map(drop));
     Ok(Box::new(ours))
 }
 

@@ -121,7 +121,7 @@ async fn digest<D: BlockBackend + ?Sized>(
     while at < size {
         if let Some(chunk) = read_chunk(disk, size, at).await? {
             // Hashing a chunk takes some milliseconds, which is too long for the runtime's threads.
-            let added = tokio::task::spawn_blocking(move || {
+            let added = pollux_panics::spawn_blocking(move || {
                 for index in 0..CHUNK / CLUSTER {
                     let slot = usize::try_from(index).unwrap_or_default();
                     digester.add(at + index * CLUSTER, cluster(Some(&chunk), slot));

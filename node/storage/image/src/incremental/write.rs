@@ -48,7 +48,7 @@ pub async fn export_changes<D: BlockBackend + ?Sized>(
         let (new_chunk, old_chunk) = tokio::try_join!(read_chunk(now, size, at), read_chunk(before, size_before, at))?;
         if new_chunk.is_some() || old_chunk.is_some() {
             // Hashing a chunk takes some milliseconds, which is too long for the runtime's threads.
-            let task = tokio::task::spawn_blocking(move || {
+            let task = pollux_panics::spawn_blocking(move || {
                 let differing = diff_chunk(at, (new_chunk.as_deref(), old_chunk.as_deref()), &mut digests);
                 (digests, differing)
             });

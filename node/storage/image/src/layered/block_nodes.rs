@@ -49,7 +49,7 @@ impl BlockNodes {
     pub(super) async fn new(layers: &[Layer]) -> Result<Self, ImageConvertError> {
         let layers = layers.to_vec();
         // Each file may need a stand-in of up to 704 KiB.
-        let building = tokio::task::spawn_blocking(move || Self::build(&layers));
+        let building = pollux_panics::spawn_blocking(move || Self::build(&layers));
         building.await.map_err(ImageConvertError::io("describing the disk"))?
     }
 

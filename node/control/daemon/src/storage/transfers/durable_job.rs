@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{blocking, export_file, finish_transfer};
 use crate::{
+    job_boundary::contain_job,
     jobs::{TransferProgress, display_paths},
     services::TransferService,
 };
@@ -185,7 +186,8 @@ impl TransferService {
             let _ = recorded.send(result.clone());
 
             if result.is_ok() {
-                result = Box::pin(work(service.clone(), reporter.clone())).await;
+                // An abort would leave the job in the log, and the next daemon would run into the same bug.
+                result = contain_job(work(service.clone(), reporter.clone())).await;
             }
             service.finish_job(id, &reporter, result).await;
         }));
@@ -292,7 +294,7 @@ impl TransferService {
             }
             self.relaunch(id, &record.request, &reporter).await
         };
-        if let Err(error) = run_as(record.user.clone(), Box::pin(restart)).await {
+        if let Err(error) = run_as(record.user.clone(), contain_job(restart)).await {
             self.finish_job(Some(id), &reporter, Err(error)).await;
         }
     }

@@ -16,7 +16,10 @@ use pollux_state::{
 use tokio::sync::watch;
 
 use super::{COPYING, absolute, blocking, durable_job::PendingJob, export_file::ExportFile, with_progress};
-use crate::{api_errors::hold_error, jobs::TransferProgress, services::TransferService, storage::find_volume};
+use crate::{
+    api_errors::hold_error, job_boundary::contain_job, jobs::TransferProgress, services::TransferService,
+    storage::find_volume,
+};
 
 impl TransferService {
     pub(super) async fn export(
@@ -132,7 +135,7 @@ async fn run_export(
     let file =
         blocking(move || ExportFile::create(path.as_ref()).map_err(|error| create_error(&path, &error))).await??;
 
-    let copied = Box::pin(copy_out(service, export, file.file(), reporter)).await;
+    let copied = contain_job(copy_out(service, export, file.file(), reporter)).await;
 
     let path = export.path.clone();
     // Deleting the file of a failed export blocks, too.

@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use pollux_api::{ApiError, ErrorCode, ImportExportJobView, ReserveUploadRequest, UploadedFileView};
+use pollux_failpoints::injected_panics::PanicPoint;
 use pollux_http::blocking;
 use pollux_image::{ImageConvertError, ImageConvertProgress, ImportSourceError};
 use pollux_wire::rpc_error_codes::error_chain;
@@ -78,6 +79,7 @@ pub(crate) async fn report_during<T>(
     writes: &'static str,
     work: impl Future<Output = T>,
 ) -> T {
+    PanicPoint::Transfer.reach();
     let report = || {
         let now = *progress.borrow();
         reporter.send_modify(|view| {

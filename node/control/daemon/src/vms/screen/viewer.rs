@@ -8,6 +8,7 @@ use futures::{FutureExt, SinkExt, StreamExt, future::BoxFuture};
 use pollux_api::console::{ConsoleEvent, ConsoleFrame};
 use pollux_http::console::{self, Duplex};
 use pollux_link::PeerAddress;
+use pollux_panics::{WorkKind, contain};
 use pollux_state::{
     id::{Owner, VmId},
     vm::{DesiredVmState, Vm},
@@ -293,7 +294,8 @@ async fn open(service: ConsoleService, vm: VmId, owner: Owner, mut after: Durati
 async fn connect(service: &ConsoleService, vm: VmId, Owner { node, .. }: Owner) -> Option<Box<dyn Duplex>> {
     if node == service.cluster.identity.node() {
         let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
-        service.local.vms()?.spawn(server::serve(service.clone(), vm, Box::new(theirs)));
+        let serving = server::serve(service.clone(), vm, Box::new(theirs));
+        service.local.vms()?.spawn(contain(WorkKind::Console, serving).map(drop));
         return Some(Box::new(ours));
     }
     let to = PeerAddress { node, address: service.cluster.applied().nodes.get(&node)?.address };

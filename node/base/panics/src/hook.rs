@@ -1,0 +1,104 @@
+//! The panic hook. It decides before anything unwinds, so no other thread sees the core's half-changed state.
+
+use std::{collections::BTreeMap, panic::Location, time::Instant};
+
+use parking_lot::Mutex;
+
+use crate::boundary::{self, WorkKind};
+
+/// The packages of consensus, ownership and the data path. Requests and jobs call them directly, and they keep state
+/// that guests depend on. `consensus/state` is not among them: inside a boundary, it works only on a private copy.
+const CORE_PACKAGES: [&str; 13] = [
+    "consensus/raft/",
+    "node/base/cgroup/",
+    "node/compute/agent/",
+    "node/compute/memory/",
+    "node/compute/qemu/",
+    "node/compute/replication/",
+    "node/compute/vm/",
+    "node/net/",
+    "node/storage/disk/",
+    "node/storage/mirror/",
+    "node/storage/pools/",
+    "node/storage/volume/",
+    "transport/link/",
+];
+/// The libraries that keep such state, as their directories begin.
+const CORE_LIBRARIES: [&str; 3] = ["/openraft", "/quinn", "/redb"];
+
+static HISTORY: Mutex<BTreeMap<WorkKind, PanicRecord>> = Mutex::new(BTreeMap::new());
+
+/// The contained panics of one kind of work.
+#[derive(Debug, Clone)]
+pub struct PanicRecord {
+    pub count: u64,
+    pub last_at: Instant,
+    /// File and line in the source.
+    pub last_location: String,
+}
+
+/// The panics that this process has survived.
+#[must_use]
+pub fn history() -> BTreeMap<WorkKind, PanicRecord> {
+    HISTORY.lock().clone()
+}
+
+/// From now on, a panic aborts the process unless a boundary contains it. Without this, tokio would end only the task,
+/// and the safety rules allow for a daemon that stops as a whole, not for one that lacks a part.
+pub fn install_hook() {
+    let print = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        if let Some(kind) = boundary::current()
+            && let Some(location) = panic.location()
+            && !is_core(location.file())
+        {
+            // No backtrace: resolving one would stall a thread that also serves Raft and guests' frames.
+            let reason = panic.payload_as_str();
+            tracing::error!(work = kind.name(), %location, reason, "contained a panic; please report this bug");
+            record(kind, location);
+            return;
+        }
+        print(panic);
+        std::process::abort();
+    }));
+}
+
+fn is_core(file: &str) -> bool {
+    // Only the name of a library's own directory counts, not those above it, such as /home/quinn.
+    let package = file.rsplit_once("/src/").map_or("", |(package, _)| package);
+    let directory = package.rfind('/').map_or("", |slash| &package[slash..]);
+    CORE_PACKAGES.iter().any(|core| file.contains(core))
+        || CORE_LIBRARIES.iter().any(|core| directory.starts_with(core))
+}
+
+fn record(kind: WorkKind, location: &Location<'_>) {
+    let last_location = format!("{}:{}", location.file(), location.line());
+    let mut history = HISTORY.lock();
+    let count = history.get(&kind).map_or(0, |earlier| earlier.count) + 1;
+    history.insert(kind, PanicRecord { count, last_at: Instant::now(), last_location });
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    #[test]
+    fn no_core_package_has_moved() {
+        let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
+        for package in CORE_PACKAGES {
+            assert!(workspace.join(package).join("Cargo.toml").exists(), "{package}");
+        }
+    }
+
+    #[test]
+    fn core_is_recognised_by_the_source_file() {
+        assert!(is_core("node/storage/mirror/src/mirror/guest_io.rs"));
+        assert!(is_core("/build/registry/src/index/quinn-proto-0.11.19/src/connection/mod.rs"));
+        assert!(is_core("vendor/redb/src/db.rs"));
+
+        assert!(!is_core("node/storage/vm-source/src/source.rs"));
+        assert!(!is_core("/home/quinn/registry/src/index/lettre-0.11.19/src/message/mod.rs"));
+    }
+}

@@ -1,0 +1,14 @@
+//! Decides how far a panic reaches in the daemon (safety rule 36, ADR 0070).
+//!
+//! A panic aborts the process, unless it happens inside a *boundary* ([`contain`]) and outside the core's source files.
+//! Then it unwinds to that boundary, which returns an error, and it is logged and [counted](history).
+//!
+//! **In:** panics, through the process's hook. **Out:** an abort, or an error and a record.
+//!
+//! It depends on no other package of Pollux, so that any of them can have a boundary.
+
+mod boundary;
+mod hook;
+
+pub use boundary::{Contained, Panicked, RESTART_DELAY, WorkKind, contain, spawn_blocking, supervise};
+pub use hook::{PanicRecord, history, install_hook};
