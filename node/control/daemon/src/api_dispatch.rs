@@ -533,7 +533,9 @@ impl Images for Daemon {
     }
 
     fn add_image(&self, request: AddImage) -> impl Future<Output = Result<ImageView, ApiError>> {
-        self.images.add_image(request)
+        // It holds the volumes, which a client that disconnects would leave held.
+        let images = self.images.clone();
+        self.images.creation.run_detached(Box::pin(async move { images.add_image(request).await }))
     }
 
     fn delete_image(&self, name: &str) -> impl Future<Output = Result<ImageView, ApiError>> {
