@@ -417,6 +417,15 @@ impl Mirror {
         }
     }
 
+    /// The flushes in flight stop waiting for a replica that has left the set. It may rejoin before they end, and does
+    /// so with a flush of its own. A write needs no such step: it locks its range against the resync.
+    pub(super) fn release_flushes_from(&mut self, replica: ReplicaId) {
+        let flushes = self.in_flight.values_mut().filter(|io| io.request.kind == MirrorGuestIoKind::Flush);
+        for flush in flushes {
+            flush.involved.remove(&replica);
+        }
+    }
+
     /// The answer to a change or a flush, once it is known (safety rule 12). `None` means that the guest has to keep
     /// waiting.
     fn write_result(&self, id: GuestIoId) -> Option<RequestResult> {

@@ -253,7 +253,10 @@ impl Mirror {
                     self.members_lacking_changes.insert(replica);
                 }
                 // Its removal is committed, so writes no longer wait for it.
-                (Failing { .. }, false) => peer.state = OutOfSync,
+                (Failing { .. }, false) => {
+                    peer.state = OutOfSync;
+                    self.release_flushes_from(replica);
+                }
                 // Another node took it out of the set.
                 (Member, false) => {
                     evicted_elsewhere = true;

@@ -129,6 +129,28 @@ fn members_that_may_differ_leave_before_anything_is_acknowledged() {
 }
 
 #[test]
+fn slow_flush_does_not_wait_for_a_replica_that_has_left_and_rejoined() {
+    let mut harness = MirrorHarness::new(&[R1, R2], &[(R2, VolumeChunkSet::covering(&(0..1)))]);
+    let flush = harness.request(MirrorGuestIoKind::Flush, 0..0);
+    let slow = harness.pending.extract_if(.., |(_, _, op, _)| *op == ReplicaOp::Flush).collect::<Vec<_>>();
+    harness.succeed(&[R1]);
+    harness.commit_set(2, &[R1]);
+
+    harness.start_resync(R2, 0..1);
+    harness.send(MirrorInput::CopyCredit(u64::MAX));
+    for _ in 0..10 {
+        harness.tick(100);
+        harness.succeed(&[R1, R2]);
+    }
+    harness.commit_set(3, &[R1, R2]);
+    assert!(harness.mirror.is_healthy(R2) && !harness.replies.contains_key(&flush));
+
+    harness.pending.extend(slow);
+    harness.succeed(&[R1]);
+    assert_eq!(harness.replies.get(&flush), Some(&Ok(())));
+}
+
+#[test]
 fn rebooted_host_loses_unflushed_writes() {
     let mut harness = MirrorHarness::new(&[R1], &[]);
     harness.write(0..4_096);
