@@ -107,6 +107,7 @@ impl Consensus {
             | Command::SetLink { .. }
             | Command::ReportUplinks { .. }
             | Command::CaKeyStored {}
+            | Command::ReportCrash { .. }
             | Command::AnnounceExit { .. }
             | Command::AnnounceQuorumEnd { .. }
             | Command::ShutDownCluster {}

@@ -13,6 +13,7 @@ mod backup_tasks;
 mod balancing;
 pub mod changes;
 mod chaos;
+mod daemon_crashes;
 mod deduplication;
 mod disk_attachment;
 mod disk_serials;
@@ -517,6 +518,7 @@ impl LogEntryApplier<'_> {
             Command::SetLink { node, number, link } => self.set_link(*node, *number, link.as_ref()),
             Command::ReportUplinks { lost, present } => self.report_uplinks(lost, present),
             Command::CaKeyStored {} => self.record_ca_key(),
+            Command::ReportCrash { lost } => self.record_crash(lost),
             Command::AnnounceExit { incarnation } => self.announce_exit(*incarnation),
             Command::AnnounceQuorumEnd { incarnation } => self.announce_quorum_end(*incarnation),
             Command::ShutDownCluster {} => self.shut_down_cluster(),

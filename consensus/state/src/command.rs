@@ -10,7 +10,11 @@ mod recycle_bin;
 mod vm;
 mod volume;
 
-use alloc::{collections::BTreeSet, string::String, vec::Vec};
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    string::String,
+    vec::Vec,
+};
 use core::{mem, net::SocketAddr};
 
 use serde::{Deserialize, Serialize};
@@ -263,6 +267,11 @@ pub enum Command {
     },
     /// `proposer` has stored a copy of the cluster's CA key.
     CaKeyStored {},
+    /// The previous daemon of `proposer` has crashed while it had guests.
+    ReportCrash {
+        /// The guests that could not be saved, each with the reason.
+        lost: BTreeMap<VmId, String>,
+    },
     /// The daemon of `proposer` is about to exit, and no other follows at once.
     AnnounceExit {
         /// The exiting daemon.

@@ -143,6 +143,8 @@ pub const EXACT_SCOPES_SINCE: u32 = 8;
 pub const HOST_SECRETS_SINCE: u32 = 8;
 /// The level from which the event of a resolved problem omits the advice.
 pub const SHORT_RESOLUTIONS_SINCE: u32 = 8;
+/// Crashes of daemons are recorded as events, and a guest that was rescued on its migration's target may resume there.
+pub const CRASH_RESCUE_SINCE: u32 = 8;
 
 impl Command {
     /// The cluster level that this entry needs: the first at which every daemon understands it. The entry is refused
@@ -168,6 +170,7 @@ impl Command {
             | Self::ShutDownCluster {}
             | Self::ResumeVms { .. } => SHUTDOWN_SINCE,
             Self::ReportUplinks { present, .. } if !present.is_empty() => UPLINK_INVENTORY_SINCE,
+            Self::ReportCrash { .. } => CRASH_RESCUE_SINCE,
             Self::RewindVolumes { .. } => REWINDS_SINCE,
             Self::RecordAvailability { .. } => AVAILABILITY_SINCE,
             Self::ChangeSettings { .. }

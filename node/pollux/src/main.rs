@@ -1,4 +1,4 @@
-//! The `pollux` binary, which combines the daemon, its backup workers and the CLI.
+//! The `pollux` binary, which combines the daemon, its backup workers, its guests' rescuers and the CLI.
 
 mod logging;
 mod offline_commands;
@@ -7,7 +7,11 @@ use std::process::ExitCode;
 
 fn main() -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
-    if arguments.next().is_some_and(|first| first == pollux_daemon::WORKER_ARGUMENT)
+    let first = arguments.next().unwrap_or_default();
+    if first == pollux_daemon::RESCUER_ARGUMENT {
+        return pollux_daemon::run_rescuer(&arguments.collect::<Vec<_>>());
+    }
+    if first == pollux_daemon::WORKER_ARGUMENT
         && let Some(memory_bytes) = arguments.next().and_then(|text| text.to_str()?.parse().ok())
     {
         logging::start_for_worker();

@@ -522,7 +522,16 @@ impl TestCluster {
         }
     }
 
-    /// Kills a node's daemon, without warning, and waits until nothing of it runs any more.
+    /// Kills only a node's daemon, and waits for it to exit. Its guests wait for the next one.
+    ///
+    /// # Panics
+    /// If it did not run.
+    #[track_caller]
+    pub fn crash(&self, node: &str) {
+        self.terminate(node, |lab| lab.crash(node));
+    }
+
+    /// Kills a node's daemon and its guests, without warning, and waits until nothing of it runs any more.
     ///
     /// # Panics
     /// If it did not run.
@@ -675,7 +684,7 @@ impl TestCluster {
     #[must_use]
     pub fn daemon_pid(&self, node: &str) -> i32 {
         match self.daemon_state(node) {
-            Some(LabDaemonState::Running { pid }) => pid,
+            Some(LabDaemonState::Running { pid } | LabDaemonState::Paused { pid }) => pid,
             other => panic!("the daemon of {node} does not run: {other:?}"),
         }
     }

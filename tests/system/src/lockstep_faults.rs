@@ -24,7 +24,8 @@ pub fn at_owner(point: Failpoint) -> bool {
 }
 
 /// The secondary is taking over.
-fn is_takeover(point: Failpoint) -> bool {
+#[must_use]
+pub fn is_takeover(point: Failpoint) -> bool {
     matches!(point, Failpoint::Load | Failpoint::TakeOver) || is_after_takeover(point)
 }
 
@@ -191,9 +192,9 @@ impl LockstepFaultHarness {
     fn inject(&self, fault: LockstepFault, nodes: [&str; 3], hold: FailpointGuard, outage: Duration) {
         let [owner, secondary, third] = nodes;
         match fault {
-            LockstepFault::OwnerDaemon => self.crash_and_restart(owner, hold),
-            LockstepFault::SecondaryDaemon => self.crash_and_restart(secondary, hold),
-            LockstepFault::Third => self.crash_and_restart(third, hold),
+            LockstepFault::OwnerDaemon => self.kill_and_restart(owner, hold),
+            LockstepFault::SecondaryDaemon => self.kill_and_restart(secondary, hold),
+            LockstepFault::Third => self.kill_and_restart(third, hold),
             LockstepFault::OwnerQemu => {
                 self.cluster.kill_qemu(owner);
                 drop(hold);
@@ -213,7 +214,7 @@ impl LockstepFaultHarness {
         }
     }
 
-    fn crash_and_restart(&self, node: &str, hold: FailpointGuard) {
+    fn kill_and_restart(&self, node: &str, hold: FailpointGuard) {
         self.cluster.kill(node);
         drop(hold);
         wait_for("its QEMUs to die with it", SETTLE, || self.cluster.check_vm_count(node, 0));

@@ -28,7 +28,8 @@ pub const FAILPOINTS: [Failpoint; 8] = [
 ];
 
 /// True if the failpoint is on the source rather than the target.
-fn at_source(point: Failpoint) -> bool {
+#[must_use]
+pub fn at_source(point: Failpoint) -> bool {
     point < Failpoint::Switchover
 }
 

@@ -5,6 +5,7 @@ mod backups;
 mod block_device_pool;
 mod bridges;
 mod console;
+mod daemon_crash;
 mod debian;
 mod drain;
 mod frozen_daemon;

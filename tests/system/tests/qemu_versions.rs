@@ -14,7 +14,7 @@ fn qemu(version: &str) -> String {
 }
 
 /// Three nodes, each with the QEMU to which `qemu` in its directory points.
-fn cluster_with(versions: [&str; 3]) -> TestCluster {
+pub(crate) fn cluster_with(versions: [&str; 3]) -> TestCluster {
     let cluster = TestCluster::start(3);
     for (node, version) in cluster.nodes().into_iter().zip(versions) {
         let link = cluster.dir(node).join("qemu");

@@ -5,11 +5,11 @@ use alloc::{format, string::ToString};
 use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     command::{ApplyOutcome, Refusal},
-    feature_level::UUIDS_SINCE,
+    feature_level::{CRASH_RESCUE_SINCE, UUIDS_SINCE},
     frozen_reason_texts::STARTS,
     id::{Generation, Incarnation, OpId, Owner, VmId},
     limits::STEADY_RUN_MS,
-    operation::OperationResult,
+    operation::{MigrationReport, OperationResult},
     smbios_uuid::SmbiosUuid,
     text_sanitizing::sanitize,
     vm::{DesiredVmState, Vm, VmOwnershipPhase, VmStopCause},
@@ -64,6 +64,13 @@ impl LogEntryApplier<'_> {
         if matches!(vm.phase, VmOwnershipPhase::Stopped { .. }) {
             return Err(Refusal::wrong_phase(vm, "its guest has already stopped"));
         }
+        if let VmOwnershipPhase::SwitchedOver { op, to, .. } = vm.phase
+            && to.node == owner.node
+            && to.incarnation < owner.incarnation
+            && self.state.level >= CRASH_RESCUE_SINCE
+        {
+            return self.resume_on_migration_target(id, owner, op);
+        }
 
         // `takeover` records an unconfirmed takeover from `previous_owner`, and `guest_never_ran` says that it has
         // failed. It is kept until the guest runs, so that the node's next incarnation knows that no other node ran it
@@ -85,6 +92,21 @@ impl LogEntryApplier<'_> {
         vm.home = owner.node;
         // The change of owner has cleared `takeover`, so it is put back.
         vm.takeover = failed_takeover;
+        Ok(owned)
+    }
+
+    /// The target's daemon crashed after the switchover, and its next one has the guest. That completes the migration.
+    fn resume_on_migration_target(&mut self, id: VmId, owner: Owner, op: OpId) -> ApplyResult {
+        // The migration's own figures were lost in the crash. The log knows roughly how long it has taken.
+        let now = self.proposal.at;
+        let pause_ms = u32::try_from(now.saturating_sub(self.vm(id)?.phase_changed_at)).unwrap_or(u32::MAX);
+        let began = self.state.operations.get(&op).and_then(|operation| operation.dequeued_at);
+        let total_ms = now.saturating_sub(began.unwrap_or(now));
+
+        let owned = self.grant_ownership(id, owner, None, "resumes after a restart of the daemon")?;
+        self.vm_mut(id)?.home = owner.node;
+        let report = MigrationReport { pause_ms, total_ms, ..MigrationReport::default() };
+        self.end_operation(op, OperationResult::Succeeded(report));
         Ok(owned)
     }
 

@@ -387,11 +387,14 @@ fn check_home(old: &Vm, new: &Vm, transition: ClusterStateTransition<'_>) -> Che
     let ClusterStateTransition { after, proposal, .. } = transition;
     let command = transition.vm_command();
 
+    let resumes_on_target = matches!((&old.phase, command),
+        (SwitchedOver { to, .. }, Some(VmCommand::ResumeKeptGuest { .. })) if to.node == new.home);
     // The guest has come to another node: by migration, by takeover, by a pair change, or back after a failed takeover.
     let follows_owner = matches!(command,
         Some(&VmCommand::CompleteMigration { vm, .. } | &VmCommand::TakeOver { vm, .. }) if vm == old.id)
         || is_successor_promotion(old, new, proposal)
-        || is_takeover_reverted(old, new, proposal);
+        || is_takeover_reverted(old, new, proposal)
+        || resumes_on_target;
     // `RestartElsewhere` only takes the VM from the failed host. The new home claims it in a later entry.
     let is_restart = matches!(command, Some(&VmCommand::RestartElsewhere { vm, to, .. }) if vm == old.id && to == new.home)
         && new.phase.owner().is_none();
@@ -439,6 +442,8 @@ fn is_allowed(old: &Vm, new: &Vm, proposal: &Proposal) -> bool {
             Running { owner },
             VmCommand::Claim { .. } | VmCommand::ResumeKeptGuest { .. },
         ) => revived(dead, owner),
+        // The target's daemon has crashed, and its guest was rescued.
+        (SwitchedOver { to: dead, .. }, Running { owner }, VmCommand::ResumeKeptGuest { .. }) => revived(dead, owner),
         (
             Running { owner } | Migrating { from: owner, .. } | SwitchedOver { to: owner, .. },
             Stopped { .. },

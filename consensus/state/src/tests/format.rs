@@ -272,6 +272,7 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         }
         .into(),
         AccessCommand::MoveClientSecret { secret: crate::backup::SecretsId(8) }.into(),
+        Command::ReportCrash { lost: [(VmId(1), "its QEMU exited".into())].into() },
     ];
     let number = |(at, command): (usize, Command)| Proposal {
         user: None,

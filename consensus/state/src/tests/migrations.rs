@@ -138,6 +138,22 @@ fn only_the_target_that_switched_over_arrives() {
 }
 
 #[test]
+fn next_daemon_of_the_target_completes_the_migration_with_a_rescued_guest() {
+    let resume = |incarnation| VmCommand::ResumeKeptGuest { vm: WEB, expect: Generation(2), incarnation };
+    let (mut cluster, op) = ClusterStateFixture::with_web_migrating();
+    cluster.accept(N2, switchover(op, 1, FIRST_RUN));
+    cluster.restart_all_at(7);
+    assert!(matches!(cluster.refuse(N2, resume(SECOND_RUN)), Refusal::WrongPhase { .. }), "older nodes refuse it");
+
+    cluster.restart_all_at(8);
+    let third_run = crate::id::Incarnation(3);
+    assert!(matches!(cluster.refuse(N1, resume(third_run)), Refusal::WrongPhase { .. }), "the source's copy is old");
+    assert_eq!(cluster.accept(N2, resume(third_run)), ApplyOutcome::NewGeneration(Generation(3)));
+    assert_eq!(cluster.web_state(), (Generation(3), running(daemon(N2, 3))));
+    assert!(matches!(cluster.state.operations[&op].ended, Some((_, OperationResult::Succeeded(_)))));
+}
+
+#[test]
 fn target_hands_back_a_vm_it_cannot_run() {
     let (mut cluster, op) = ClusterStateFixture::with_web_arriving();
     for node in [N1, N3] {

@@ -269,6 +269,9 @@ impl StateMachineProptestDriver {
                 let link = crate::node::NodeLink { address: ([198, 51, 100, 2], 7700).into(), purposes: [].into() };
                 Command::SetLink { node, number: action.variant % 5, link: Some(link) }
             }
+            7 if action.one_in(3) => {
+                Command::ReportCrash { lost: [(crate::id::VmId(action.variant.into()), name)].into() }
+            }
             7 => Command::SetRack { node, rack: Some(name) },
             8 if action.one_in(2) => Command::CaKeyStored {},
             8 if action.one_in(3) => Command::StartJob {

@@ -7,7 +7,8 @@
 //! earlier run left in it and waits until it is empty (safety rule 18); destroying it does the same and removes it. The
 //! caller names the node's own group. Two daemons on one host must not share that name, because each kills the
 //! processes it finds there. A [`MemoryHolderCommand`] keeps a guest's memory in a separate group while no daemon runs,
-//! and [`CpuWeight`] sets a machine's share of the CPUs.
+//! a machine's rescuer has one too ([`VmCgroupTree::create_for_rescuer`]), and [`CpuWeight`] sets a machine's share of
+//! the CPUs.
 //!
 //! Limits need the `memory` and `pids` controllers in this hierarchy. If the host has them in another (the hybrid
 //! layout), the groups have no limits, and [`VmCgroupTree::limits_error`] gives the reason.
@@ -16,6 +17,7 @@
 
 mod cpu_weight;
 mod memory_holder;
+mod rescuer_groups;
 
 use std::{
     fs::{self, File},
@@ -87,6 +89,8 @@ pub enum CgroupControllerError {
 pub struct VmCgroupTree {
     node: PathBuf,
     limits_error: Option<Arc<CgroupControllerError>>,
+    /// The groups in which processes of an earlier daemon were killed when this tree was opened.
+    orphans: Arc<[String]>,
 }
 
 /// The group of one machine. Dropping it leaves the group in place until [`VmCgroup::destroy`] or the next
@@ -125,7 +129,8 @@ pub fn find_mount(mountinfo: &str, wanted: impl Fn(&str, &str) -> bool) -> Optio
 }
 
 impl VmCgroupTree {
-    /// Makes the group of the daemon called `node`, and kills the VMs that an earlier run left there.
+    /// Makes the group of the daemon called `node`, and kills the VMs that an earlier run left there. Those that are
+    /// being rescued stay until [`Self::finish_rescues`].
     ///
     /// # Errors
     /// See [`CgroupError`].
@@ -140,16 +145,45 @@ impl VmCgroupTree {
             return Err(CgroupError::NoKill { path });
         }
         let limits_error = enable_controllers(mount, &path).err().map(Arc::new);
-        let groups = Self { node: path, limits_error };
+        let groups = Self { limits_error, ..Self::at(path) };
 
-        // Holders stay: they keep guests' memory for this daemon (safety rule 22).
-        for group in children(&groups.node).into_iter().filter(|group| !group.is_holder()) {
-            // A process that the kernel cannot kill prevents only its own VM from starting ([`VmCgroupTree::create`]).
-            if let Err(error) = group.destroy() {
-                tracing::error!(%error, "cannot kill the processes that an earlier run of this daemon left");
+        let mut orphans = Vec::new();
+        for group in children(&groups.node) {
+            // Holders stay: they keep guests' memory for this daemon (safety rule 22).
+            if group.is_holder() || groups.is_rescue_running(&group.name()) {
+                continue;
             }
+            if group.is_populated() {
+                orphans.push(group.name());
+            }
+            group.clear_leftovers();
         }
-        Ok(groups)
+        Ok(Self { orphans: orphans.into(), ..groups })
+    }
+
+    /// The groups in that directory, which a daemon has [opened](Self::open). Changes nothing.
+    #[must_use]
+    pub fn at(node: PathBuf) -> Self {
+        Self { node, limits_error: None, orphans: Arc::default() }
+    }
+
+    /// The directory of the daemon's own group.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.node
+    }
+
+    /// The group with that name, which need not exist.
+    #[must_use]
+    pub fn group(&self, name: &str) -> VmCgroup {
+        VmCgroup { path: self.node.join(name) }
+    }
+
+    /// Kills all machines and their rescuers. Memory that is kept for the next daemon stays. Blocks.
+    pub fn kill_machines(&self) {
+        for group in children(&self.node).into_iter().filter(|group| !group.is_holder()) {
+            group.clear_leftovers();
+        }
     }
 
     /// The reason why VMs on this host have no limits; `None` if they have.
@@ -163,7 +197,7 @@ impl VmCgroupTree {
     /// # Errors
     /// Processes of an earlier machine survive the kill, or the kernel refuses.
     pub fn create(&self, vm: &str, vcpus: u32, memory_bytes: u64) -> Result<VmCgroup, CgroupError> {
-        let group = VmCgroup { path: self.node.join(vm) };
+        let group = self.group(vm);
         create(&group.path)?;
         group.kill_all()?;
         group.remove_children();
@@ -178,13 +212,13 @@ impl VmCgroupTree {
 
     /// The group of the [`MemoryHolderCommand`] with that name.
     pub(crate) fn holder_group(&self, name: &str) -> VmCgroup {
-        VmCgroup { path: self.node.join(format!("{HOLDER_PREFIX}{name}")) }
+        self.group(&format!("{HOLDER_PREFIX}{name}"))
     }
 
     /// The names under which a holder keeps a file open, or did.
     #[must_use]
     pub fn held_names(&self) -> Vec<String> {
-        let name = |group: VmCgroup| Some(group.path.file_name()?.to_str()?.strip_prefix(HOLDER_PREFIX)?.to_owned());
+        let name = |group: VmCgroup| Some(group.name().strip_prefix(HOLDER_PREFIX)?.to_owned());
         children(&self.node).into_iter().filter_map(name).collect()
     }
 
@@ -203,8 +237,33 @@ impl VmCgroup {
         Self { path }
     }
 
+    fn name(&self) -> String {
+        self.path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+    }
+
     fn is_holder(&self) -> bool {
-        self.path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(HOLDER_PREFIX))
+        self.name().starts_with(HOLDER_PREFIX)
+    }
+
+    /// True if it exists, and has a process.
+    fn is_populated(&self) -> bool {
+        self.events().and_then(|events| self.has_event(&events, "populated 1")).unwrap_or(false)
+    }
+
+    /// Moves a process into it.
+    ///
+    /// # Errors
+    /// The process has ended, or the kernel refuses.
+    pub fn add(&self, pid: u32) -> Result<(), CgroupError> {
+        self.write("cgroup.procs", pid.into())
+    }
+
+    /// Destroys a group whose daemon has ended. A process that the kernel cannot kill prevents only its own VM from
+    /// starting ([`VmCgroupTree::create`]).
+    fn clear_leftovers(&self) {
+        if let Err(error) = self.destroy() {
+            tracing::error!(%error, "cannot kill the processes that an earlier run of this daemon left");
+        }
     }
 
     /// The file that the new process writes itself into.
@@ -238,12 +297,17 @@ impl VmCgroup {
         let deadline = Instant::now() + limit;
         self.evict_kernel_threads();
         self.write("cgroup.freeze", 1)?;
-        while !self.has_event(&events, "frozen 1")? {
+        self.wait_for_event(&events, "frozen 1", deadline)
+    }
+
+    /// Waits until `events` has this line.
+    fn wait_for_event(&self, events: &File, line: &str, deadline: Instant) -> Result<(), CgroupError> {
+        while !self.has_event(events, line)? {
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
-                return Err(self.io_error("freeze", io::ErrorKind::TimedOut.into()));
+                return Err(self.io_error("wait for", io::ErrorKind::TimedOut.into()));
             }
-            self.next_event(&events, left)?;
+            self.next_event(events, left)?;
         }
         Ok(())
     }

@@ -53,7 +53,7 @@ impl VmCgroup {
         crate::create(&self.path)?;
         let started = command.current_dir("/").process_group(0).spawn();
         let mut process = started.map_err(|source| self.io_error("start a process for", source))?;
-        if let Err(error) = self.write("cgroup.procs", u64::from(process.id())) {
+        if let Err(error) = self.add(process.id()) {
             // It is not reaped yet, so its PID cannot have been reused.
             let _ = process.kill();
             let _ = process.wait();

@@ -259,11 +259,29 @@ impl Lab {
         Ok(name)
     }
 
-    /// Kills the daemon of `node` and waits for it to exit. Its guests are not signalled.
+    /// Kills the daemon of `node` and its guests, like the death of their host, and waits for them to exit.
     ///
     /// # Errors
     /// The daemon is not running, or does not exit.
     pub fn kill(&self, node: &str) -> Result<(), LabError> {
+        let _lock = LabLock::acquire(&self.name)?;
+        // The daemon must not see its guests die, nor their rescuers the daemon.
+        let daemon = self.running(node)?;
+        daemon.signal(Signal::STOP);
+        daemon.wait_paused(Instant::now() + PAUSE_TIMEOUT);
+        vm_cgroups::kill_machines(&self.name, node);
+
+        self.terminate_locked(node, Signal::KILL, KILL_TIMEOUT)?;
+        // A process that the daemon had just forked may have joined its group since.
+        vm_cgroups::kill_machines(&self.name, node);
+        Ok(())
+    }
+
+    /// Kills only the daemon of `node`, like a crash, and waits for it to exit. Its guests wait for the next daemon.
+    ///
+    /// # Errors
+    /// The daemon is not running, or does not exit.
+    pub fn crash(&self, node: &str) -> Result<(), LabError> {
         self.terminate(node, Signal::KILL, KILL_TIMEOUT)
     }
 

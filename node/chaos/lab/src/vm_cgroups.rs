@@ -1,8 +1,8 @@
-//! The cgroups that a lab's daemons create for their VMs. A killed daemon leaves them behind, empty.
+//! The cgroups that a lab's daemons create for their VMs. A killed daemon leaves them behind.
 
 use std::{fs, path::PathBuf};
 
-use pollux_cgroup::VmCgroup;
+use pollux_cgroup::{VmCgroup, VmCgroupTree};
 
 use crate::resource_names::LabName;
 
@@ -17,6 +17,13 @@ pub(crate) fn list(lab: &LabName) -> Vec<PathBuf> {
     let entries = pollux_cgroup::mount().and_then(|mount| fs::read_dir(mount).ok());
     let paths = entries.into_iter().flatten().flatten().map(|entry| entry.path());
     paths.filter(|path| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&prefix))).collect()
+}
+
+/// Kills the guests' machines of a node, and their rescuers.
+pub(crate) fn kill_machines(lab: &LabName, node: &str) {
+    if let Some(mount) = pollux_cgroup::mount() {
+        VmCgroupTree::at(mount.join(format!("{}{node}", prefix(lab)))).kill_machines();
+    }
 }
 
 /// Removes them, once no process of the lab is left.

@@ -693,6 +693,7 @@ impl VmActor {
                 None => self.fail_later(VmEvent::LoadFailed("the device state is missing".into())),
             },
             VmEffect::CommitToRun { op } => {
+                self.enable_rescue_of_standby();
                 // The marker is removed immediately: from now on the standby may have run.
                 let cleared = self.shared.markers.clear(self.vm);
                 self.commit_to_run(op, None, std::future::ready(cleared));
@@ -745,6 +746,16 @@ impl VmActor {
             GuestInitialState::RetainedMemory
         } else {
             GuestInitialState::Standby
+        }
+    }
+
+    /// The source's copy is about to become useless, so the one that is loaded here has to survive a crash.
+    fn enable_rescue_of_standby(&self) {
+        if let Some(standby) = self.guest()
+            && let Some(record) = &self.core.view().vm
+            && let Err(error) = standby.enable_rescue(record.generation)
+        {
+            tracing::warn!(%error, "the guest would not survive a crash of the daemon until it runs");
         }
     }
 

@@ -1,5 +1,5 @@
-//! Limits how many machines a host launches at once to boot them. After a power cut or the loss of a rack, dozens of
-//! QEMUs would otherwise compete with the daemon's heartbeats and with running guests.
+//! Limits how many machines a host launches at once to boot them, or to resume kept guests. After a power cut or a
+//! daemon restart, dozens of QEMUs would otherwise compete with the daemon's heartbeats and with running guests.
 
 use std::{sync::Arc, time::Duration};
 

@@ -86,6 +86,7 @@ async fn granted_before_a_suspension(clock: DaemonUptimeClock) -> Effects {
         yields_to_priority: false,
         takeover: None,
         secondary_may_end_pair: true,
+        target_may_resume: true,
         owner_incarnation: None,
     };
     let asked = core.on(clock.now(), VmEvent::ViewUpdated(VmReplicatedState { index: 100, vm: Some(seen) }));

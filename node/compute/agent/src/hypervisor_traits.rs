@@ -228,6 +228,15 @@ pub trait Guest: ReplicableGuest {
     /// Loads device state into a standby whose memory is complete.
     async fn load(&self, state: Bytes) -> GuestResult<()>;
 
+    /// This machine has the guest at `generation`, which survives a crash of the daemon from here on (safety rule 37).
+    /// [`Self::resume`] and [`Self::advance`] imply this.
+    ///
+    /// # Errors
+    /// If it would not survive.
+    fn enable_rescue(&self, _generation: Generation) -> GuestResult<()> {
+        Ok(())
+    }
+
     /// Saves all that the next incarnation needs to resume this paused guest, which last ran at `generation`. The saved
     /// state outlives this machine.
     async fn keep(&self, _generation: Generation) -> GuestResult<()> {

@@ -242,16 +242,19 @@ impl HypervisorWorkerState {
                 self.send(VmActorMessage::GuestGone).await;
                 created
             }
-            GuestInitialState::Boot => {
-                let launched = self.boots.run(&self.cancel, async { self.host.launch(request).await }).await;
-                launched.unwrap_or_else(|| Err(ReplicatedGuestError::new("its start was cancelled")))
-            }
+            GuestInitialState::Boot => self.launch_in_turn(request).await,
             GuestInitialState::Kept => {
                 failpoints::at(Failpoint::TakeUp).await;
-                self.host.launch(request).await
+                self.launch_in_turn(request).await
             }
             GuestInitialState::Standby | GuestInitialState::RetainedMemory => self.host.launch(request).await,
         }
+    }
+
+    /// Launches a machine within the host's limit: a daemon that has just started may have all its guests to launch.
+    async fn launch_in_turn(&self, request: GuestLaunchRequest) -> GuestResult<Arc<dyn Guest>> {
+        let launched = self.boots.run(&self.cancel, async { self.host.launch(request).await }).await;
+        launched.unwrap_or_else(|| Err(ReplicatedGuestError::new("its start was cancelled")))
     }
 
     /// An event of the last machine. The actor ignores events of replaced ones.

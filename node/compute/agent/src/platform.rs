@@ -1,7 +1,7 @@
 //! The daemon's interface to its host's machines, apart from creating them ([`GuestLauncher`]). Production uses QEMU
 //! ([`super::qemu`]), a witness has none ([`super::WitnessPlatform`]), and daemon tests use fakes.
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use pollux_api::Blocker;
@@ -32,8 +32,12 @@ pub trait HostHypervisorBackend: GuestLauncher {
     /// Lets guests have disks from here on.
     fn set_volume_provider(&self, disks: Arc<dyn VolumeProvider>);
 
-    /// Enables keeping guests for the next incarnation, and adopts those that an earlier one kept.
-    async fn enable_kept_guests(&self, config: KeptGuestStoreConfig) -> std::io::Result<()>;
+    /// Enables keeping guests for the next incarnation, and adopts those that an earlier one kept. Returns a report if
+    /// that one has crashed while it had machines.
+    async fn enable_kept_guests(&self, config: KeptGuestStoreConfig) -> std::io::Result<Option<DaemonCrashReport>>;
+
+    /// Lets the current guests die with the daemon, as they would with their host.
+    fn disable_rescues(&self) {}
 
     /// True if guests can be kept for the next incarnation.
     fn can_keep_guests(&self) -> bool;
@@ -57,6 +61,13 @@ pub trait HostHypervisorBackend: GuestLauncher {
 
     /// Call this when every machine has ended.
     fn close(&self);
+}
+
+/// The outcome of the previous daemon's crash.
+#[derive(Debug)]
+pub struct DaemonCrashReport {
+    /// The machines that left no guest to resume, each with the reason. Standbys are among them.
+    pub lost: BTreeMap<VmId, String>,
 }
 
 /// The storage of guests kept for the next incarnation, and the conditions for resuming them.

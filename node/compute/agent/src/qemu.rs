@@ -14,6 +14,7 @@ mod host_backend;
 mod kept_across_restart;
 mod nics;
 mod pause_resume;
+mod rescuer;
 mod retained_memory;
 pub(crate) mod tpm;
 mod trial_state_load;
@@ -37,7 +38,7 @@ use pollux_memory::GuestMemory;
 use pollux_net::FrameCounters;
 use pollux_qemu::{
     Accelerator, BootEntry, BootSource, DirtyTrackingRequirement, GuestAgent, MachineConfig, NicTapFd,
-    QemuLaunchPurpose, QemuMachine, QemuSpawner, VirtioOptions, known_virtio_options, kvm_usable,
+    QemuLaunchPurpose, QemuMachine, QemuSpawner, RescueMailbox, VirtioOptions, known_virtio_options, kvm_usable,
 };
 use pollux_replication::{GuestResult, ReplicatedGuestError};
 use pollux_state::{disk_layout::BootDevice, id::VmId, vm::VmSpec};
@@ -51,6 +52,7 @@ use firmware::UefiImages;
 use guest::QemuGuest;
 use kept_across_restart::GuestsKeptAcrossRestart;
 use nics::{NicPort, stop_ports};
+use rescuer::{Rescuer, RescuerLauncher};
 use retained_memory::RetainedMemoryStore;
 
 use super::{
@@ -59,6 +61,7 @@ use super::{
 };
 
 pub use firmware::FirmwareError;
+pub use rescuer::{RESCUER_ARGUMENT, run_rescuer};
 pub use uid_range::QemuUidRange;
 
 /// Creates QEMU guests.
@@ -89,8 +92,36 @@ struct QemuMachineFactory {
     disks: OnceLock<Arc<dyn VolumeProvider>>,
     /// The guests that are kept for the next incarnation of the daemon.
     kept_guests: OnceLock<GuestsKeptAcrossRestart>,
+    /// Set if guests can be kept.
+    rescuers: OnceLock<RescuerLauncher>,
     retained: OnceLock<RetainedMemoryStore>,
     roster: QemuGuestRegistry,
+}
+
+/// The means by which a machine's processes end after their daemon (safety rule 18).
+struct MachineSupervision {
+    /// `None`: this host has no control groups.
+    cgroup: Option<Arc<VmCgroup>>,
+    /// `None`: the kernel kills the machine with the daemon.
+    rescuer: Option<Rescuer>,
+}
+
+impl MachineSupervision {
+    fn cgroup_procs(&self) -> Option<PathBuf> {
+        self.cgroup.as_deref().map(VmCgroup::procs)
+    }
+
+    fn mailbox(&self) -> Option<&RescueMailbox> {
+        self.rescuer.as_ref().map(|rescuer| &rescuer.mailbox)
+    }
+
+    /// Kills every process of the machine, then its rescuer.
+    async fn end(self) {
+        destroy_cgroup(self.cgroup).await;
+        if let Some(rescuer) = self.rescuer {
+            rescuer.stop().await;
+        }
+    }
 }
 
 /// The current guests, and the frame counters of former ones.
@@ -149,6 +180,7 @@ impl QemuGuestLauncher {
             trials: AtomicU64::new(0),
             disks: OnceLock::new(),
             kept_guests: OnceLock::new(),
+            rescuers: OnceLock::new(),
             retained: OnceLock::new(),
             roster: QemuGuestRegistry::default(),
         };
@@ -228,28 +260,29 @@ impl QemuMachineFactory {
         self.spawn_for(&guest, guest.clone().enforce_limits());
 
         if let Some(kept_state) = kept_state {
-            self.load_kept_state(request.vm, &guest, kept_state).await?;
+            self.load_kept_state(&request, &guest, kept_state).await?;
         }
 
         self.roster.register(&guest);
+        self.spawn_for(&guest, guest.clone().maintain_rescue_record());
         self.spawn_for(&guest, guest.clone().monitor_agent());
         self.spawn_for(&guest, guest.clone().maintain_huge_pages());
         self.spawn_for(&guest, guest.clone().forward_events(request.events));
         Ok(guest)
     }
 
-    /// Creates a guest's control group, drives, NICs and machine. Leaves none of them behind on failure.
+    /// Creates a guest's control group, rescuer, drives, NICs and machine. Leaves none of them behind on failure.
     async fn create_guest(
         self: &Arc<Self>,
         request: &GuestLaunchRequest,
         memory: &Arc<GuestMemory>,
     ) -> GuestResult<Arc<QemuGuest>> {
-        let group = self.create_cgroup("vm", request).await?;
+        let supervision = self.supervise(request, memory).await?;
 
         let mut ports = Vec::new();
         let created = async {
             let (drives, sockets) = GuestDrives::create(request, self.disks.get().cloned(), &self.uefi).await?;
-            match self.create_machine(request, memory, &mut ports, sockets, group.as_deref()).await {
+            match self.create_machine(request, memory, &mut ports, sockets, &supervision).await {
                 Ok(machine) => Ok((machine, drives)),
                 Err(error) => {
                     drives.shutdown().await;
@@ -261,23 +294,42 @@ impl QemuMachineFactory {
             Ok(created) => created,
             Err(error) => {
                 stop_ports(&mut ports).await;
-                destroy_cgroup(group).await;
+                supervision.end().await;
                 return Err(error);
             }
         };
-        Ok(QemuGuest::new(self.clone(), request, machine, memory.clone(), group, ports, drives))
+        Ok(QemuGuest::new(self.clone(), request, machine, memory.clone(), supervision, ports, drives))
+    }
+
+    /// Creates the control group of a guest's machine, and starts its rescuer.
+    async fn supervise(&self, request: &GuestLaunchRequest, memory: &GuestMemory) -> GuestResult<MachineSupervision> {
+        let cgroup = self.create_cgroup("vm", request).await?;
+        let Some(rescuers) = self.rescuers.get() else { return Ok(MachineSupervision { cgroup, rescuer: None }) };
+        match rescuers.start(request.vm, memory).await {
+            Ok(rescuer) => Ok(MachineSupervision { cgroup, rescuer: Some(rescuer) }),
+            Err(error) => {
+                destroy_cgroup(cgroup).await;
+                Err(error)
+            }
+        }
     }
 
     /// Loads the device state of a kept guest, and discards its record. Destroys the guest on failure.
-    async fn load_kept_state(&self, vm: VmId, guest: &QemuGuest, (state, since): KeptDeviceState) -> GuestResult<()> {
+    async fn load_kept_state(
+        &self,
+        request: &GuestLaunchRequest,
+        guest: &QemuGuest,
+        (state, since): KeptDeviceState,
+    ) -> GuestResult<()> {
         if let Some(since) = since {
             guest.set_paused_since(clock_drift::instant_at(since));
         }
-        let loaded = guest.load(state).await;
+        // The rescuer takes over from the file, so that a crash at no moment loses the guest.
+        let loaded = guest.load(state).await.and_then(|()| guest.enable_rescue(request.generation));
 
         // The record goes before its guest runs, and before its memory is freed. If it stays, somebody could still
         // resume from it, so the memory has to stay intact.
-        let forgotten = self.forget(vm).await;
+        let forgotten = self.forget(request.vm).await;
         guest.memory_handed_off.store(forgotten.is_err(), Ordering::Release);
 
         let result = loaded.and(forgotten);
@@ -345,7 +397,7 @@ impl QemuMachineFactory {
         memory: &Arc<GuestMemory>,
         ports: &mut Vec<NicPort>,
         sockets: DriveSockets,
-        group: Option<&VmCgroup>,
+        supervision: &MachineSupervision,
     ) -> GuestResult<(QemuMachine, Option<GuestAgent>)> {
         let spec = &request.spec;
         let mut nics = Vec::new();
@@ -363,7 +415,7 @@ impl QemuMachineFactory {
 
         let boots = request.initial_state == GuestInitialState::Boot;
         let role = if boots { QemuLaunchPurpose::Fresh } else { QemuLaunchPurpose::Incoming };
-        let (machine, agent) = self.start(request, memory, role, nics, sockets, group).await?;
+        let (machine, agent) = self.start(request, memory, role, nics, sockets, supervision).await?;
 
         if request.initial_state == GuestInitialState::Standby {
             // The source sends only pages that were ever written. A QEMU that waits for a state leaves the others
@@ -385,16 +437,17 @@ impl QemuMachineFactory {
         role: QemuLaunchPurpose,
         nics: Vec<NicTapFd>,
         sockets: DriveSockets,
-        group: Option<&VmCgroup>,
+        supervision: &MachineSupervision,
     ) -> GuestResult<(QemuMachine, Option<GuestAgent>)> {
         let spec = &request.spec;
         let channel =
             spec.guest_agent.then(GuestAgent::channel).transpose().map_err(error_context("its agent's channel"))?;
         let (agent, qemu_end) = channel.unzip();
         let tpm = match sockets.tpm {
-            Some(volume) => Some(self.start_tpm(request, volume, group).await?),
+            Some(volume) => Some(self.start_tpm(request, volume, supervision).await?),
             None => None,
         };
+        let rescue_monitor = supervision.mailbox().map(RescueMailbox::post_monitor).transpose();
         let generation_id = if spec.vmgenid { request.generation_id } else { None };
 
         let config = MachineConfig {
@@ -426,7 +479,8 @@ impl QemuMachineFactory {
             generation_id: generation_id.map(|id| id.guid.to_string()),
             role,
             identity: self.users.for_vm(request.vm),
-            cgroup: group.map(VmCgroup::procs),
+            cgroup: supervision.cgroup_procs(),
+            rescue_monitor: rescue_monitor.map_err(error_context("its rescuer"))?,
             tracking: DirtyTrackingRequirement::Optional,
         };
         let machine = QemuMachine::start(&self.spawner, config).await.map_err(ReplicatedGuestError::with_causes)?;

@@ -11,7 +11,7 @@ use pollux_volume::VolumeProvider;
 
 use super::{
     hypervisor_traits::{Guest, GuestLaunchRequest, GuestLauncher},
-    platform::{HostHypervisorBackend, KeptGuestStoreConfig},
+    platform::{DaemonCrashReport, HostHypervisorBackend, KeptGuestStoreConfig},
 };
 
 /// The reason given for rejecting a VM.
@@ -40,8 +40,8 @@ impl HostHypervisorBackend for WitnessPlatform {
 
     fn set_volume_provider(&self, _: Arc<dyn VolumeProvider>) {}
 
-    async fn enable_kept_guests(&self, _: KeptGuestStoreConfig) -> io::Result<()> {
-        Ok(())
+    async fn enable_kept_guests(&self, _: KeptGuestStoreConfig) -> io::Result<Option<DaemonCrashReport>> {
+        Ok(None)
     }
 
     fn can_keep_guests(&self) -> bool {

@@ -27,7 +27,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use serde_json::{Value, json};
 
 use crate::{
-    DeviceStateSaveError, QemuMachine, QmpError, RamBlockError,
+    DeviceStateSaveError, QemuMachine, QmpClient, QmpError, RamBlockError,
     device_state::STATE_TIMEOUT,
     hot_add::DIMM_BACKEND,
     machine_config::MEMORY_ID,
@@ -138,7 +138,7 @@ struct DeviceRamBlockBaseline {
 
 /// A file that QEMU writes; both sides share its position.
 #[derive(Debug)]
-struct DeviceStateFile {
+pub(crate) struct DeviceStateFile {
     file: File,
     /// QEMU has a duplicate, which shares the position.
     cursor: File,
@@ -273,23 +273,12 @@ impl QemuMachine {
     async fn save_devices(&self, file: &mut Option<DeviceStateFile>) -> Result<Vec<u8>, DeviceCheckpointError> {
         let target = match file {
             Some(file) => file,
-            None => file.insert(self.share_file().await?),
+            None => file.insert(DeviceStateFile::share(self.qmp()).await?),
         };
         if target.pending.is_none() {
             self.wait_for_aborted_save().await?;
-            target.cursor.seek(SeekFrom::Start(0))?;
-            target.pending = Some(self.save_qmp.begin(SAVE_DEVICES, target.save_arguments(), None)?);
         }
-        target.wait_pending().await?;
-
-        // The file is reused, so its size may be that of an earlier save. QEMU's position tells where this one ends.
-        let length = usize::try_from(target.cursor.stream_position()?).unwrap_or(usize::MAX);
-        if length > DEVICE_STATE_BYTES_MAX {
-            return Err(DeviceCheckpointError::DevicesTooLarge);
-        }
-        let mut saved = vec![0; length];
-        target.file.read_exact_at(&mut saved, 0)?;
-        Ok(saved)
+        target.save(&self.save_qmp).await
     }
 
     /// Compares a whole state that was just saved with a save of the devices alone, to learn whether the next
@@ -334,22 +323,40 @@ impl QemuMachine {
         }
         Ok(CachedDeviceStatePrefix { memory, blocks, prefix: full.slice(..prefix_bytes), volatile, volatile_at })
     }
+}
 
+impl DeviceStateFile {
     /// Gives QEMU a permanent file to write to.
-    async fn share_file(&self) -> Result<DeviceStateFile, DeviceCheckpointError> {
+    pub(crate) async fn share(qmp: &QmpClient) -> Result<Self, DeviceCheckpointError> {
         let file = File::from(memfd_create("pollux-checkpoint", MemfdFlags::CLOEXEC).map_err(io::Error::from)?);
         // QEMU accepts only a descriptor with exactly the access it needs.
         let own = format!("/proc/self/fd/{}", file.as_raw_fd());
         let cursor = File::options().write(true).open(own)?;
         let fd = cursor.try_clone()?.into();
-        let mut pending = self.qmp().begin("add-fd", json!({}), Some(fd))?;
+        let mut pending = qmp.begin("add-fd", json!({}), Some(fd))?;
         let reply = pending.wait(STATE_TIMEOUT).await?;
         let set = reply["fdset-id"].as_u64().ok_or(DeviceCheckpointError::FileRejected)?;
-        Ok(DeviceStateFile { file, cursor, name: format!("/dev/fdset/{set}"), pending: None })
+        Ok(Self { file, cursor, name: format!("/dev/fdset/{set}"), pending: None })
     }
-}
 
-impl DeviceStateFile {
+    /// Returns the state of a stopped machine's devices. Asks QEMU for it, unless such a command is outstanding.
+    pub(crate) async fn save(&mut self, qmp: &QmpClient) -> Result<Vec<u8>, DeviceCheckpointError> {
+        if self.pending.is_none() {
+            self.cursor.seek(SeekFrom::Start(0))?;
+            self.pending = Some(qmp.begin(SAVE_DEVICES, self.save_arguments(), None)?);
+        }
+        self.wait_pending().await?;
+
+        // The file is reused, so its size may be that of an earlier save. QEMU's position tells where this one ends.
+        let length = usize::try_from(self.cursor.stream_position()?).unwrap_or(usize::MAX);
+        if length > DEVICE_STATE_BYTES_MAX {
+            return Err(DeviceCheckpointError::DevicesTooLarge);
+        }
+        let mut saved = vec![0; length];
+        self.file.read_exact_at(&mut saved, 0)?;
+        Ok(saved)
+    }
+
     /// Waits for an outstanding write, and makes QEMU write from the beginning.
     async fn reset(&mut self) -> Result<(), DeviceCheckpointError> {
         self.wait_pending().await?;

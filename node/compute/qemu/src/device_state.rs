@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use crate::{
-    QemuMachine, QemuProcessExit, QmpError, device_state_layout::MAGIC, ram_section::without_video,
+    QemuMachine, QemuProcessExit, QmpClient, QmpError, device_state_layout::MAGIC, ram_section::without_video,
     smi_lock_workaround::without_stale_lock,
 };
 
@@ -89,75 +89,33 @@ impl QemuMachine {
     /// See [`DeviceStateSaveError`]; the machine remains as it was.
     pub async fn save_state(&self) -> Result<Bytes, DeviceStateSaveError> {
         let name = || self.name().to_owned();
-        let failed = |source| DeviceStateSaveError::Qmp { name: name(), source };
-        let pipe_failed = |source| DeviceStateSaveError::Pipe { name: name(), source };
-        let ended_as = |status| DeviceStateSaveError::Failed { name: name(), status };
-
         let _guard = self.state_lock.lock().await;
-        self.wait_for_aborted_save().await.map_err(failed)?;
-        let (ours, theirs) = state_pipe().map_err(pipe_failed)?;
-        let mut ours = pipe::Receiver::from_owned_fd(ours).map_err(pipe_failed)?;
-        let mut migration = self.qmp().migration();
+        self.wait_for_aborted_save().await.map_err(|source| DeviceStateSaveError::Qmp { name: name(), source })?;
 
-        // The watched status is still that of the last migration. Only a later run tells how this save ends.
-        let previous_run = migration.borrow().run;
         // This stays set if the save fails or is cancelled, so that the next `cont` or save waits for QEMU.
         self.save_pending.store(true, Ordering::Relaxed);
-        // Send both commands before the first reply; QEMU carries them out in order.
-        let mut getfd = self.qmp().begin("getfd", json!({ "fdname": PIPE_NAME }), Some(theirs)).map_err(failed)?;
-        let uri = json!({ "uri": format!("fd:{PIPE_NAME}") });
-        let mut migrate = self.qmp().begin("migrate", uri, None).map_err(failed)?;
-
-        let save = async {
-            getfd.wait(STATE_TIMEOUT).await.map_err(failed)?;
-            migrate.wait(STATE_TIMEOUT).await.map_err(failed)?;
-            let state = read_all(&mut ours).await.map_err(pipe_failed)?;
-            let state = state.ok_or_else(|| DeviceStateSaveError::TooLarge { name: name() })?;
-            let ended = tokio::select! {
-                ended = migration.wait_for(|now| now.run > previous_run && now.outcome().is_some()) => ended,
-                exit = self.child().exited() => return Err(ended_as(format!("QEMU exited: {exit}"))),
-            };
-            match ended.ok().and_then(|run| run.outcome()) {
-                Some(Ok(())) => {
-                    self.save_pending.store(false, Ordering::Relaxed);
-                    // A state in an unknown format keeps its video memory.
-                    let stripped = if self.video().is_some() { without_video(&state) } else { None };
-                    Ok(stripped.unwrap_or(state))
-                }
-                Some(Err(status)) => Err(ended_as(status.to_string())),
-                None => Err(ended_as("the connection ended".to_owned())),
+        let state = tokio::select! {
+            biased;
+            saved = migrate_to_pipe(self.qmp(), self.name()) => saved?,
+            exit = self.child().exited() => {
+                return Err(DeviceStateSaveError::Failed { name: name(), status: format!("QEMU exited: {exit}") });
             }
         };
+        self.save_pending.store(false, Ordering::Relaxed);
 
-        match timeout(STATE_TIMEOUT, save).await {
-            Ok(saved) => saved,
-            Err(_) => {
-                // Best effort: nobody waits for the reply.
-                let _ = self.qmp().begin("migrate_cancel", json!({}), None);
-                Err(DeviceStateSaveError::Timeout { name: name() })
-            }
-        }
+        // A state in an unknown format keeps its video memory.
+        let stripped = if self.video().is_some() { without_video(&state) } else { None };
+        Ok(stripped.unwrap_or(state))
     }
 
-    /// Waits until QEMU has finished with a save that failed or was cancelled: until then it refuses to continue. No
-    /// event reports this, so QEMU is polled; after a save that succeeded it is not asked at all.
+    /// Waits until QEMU has finished with a save that failed or was cancelled. After one that succeeded it is not asked
+    /// at all.
     pub(crate) async fn wait_for_aborted_save(&self) -> Result<(), QmpError> {
-        let poll = async {
-            while self.save_pending.load(Ordering::Relaxed) {
-                let migration = self.qmp().execute("query-migrate", json!({}), STATE_TIMEOUT).await?;
-                let status = self.qmp().execute("query-status", json!({}), STATE_TIMEOUT).await?;
-                let finished =
-                    matches!(migration["status"].as_str(), None | Some("none" | "completed" | "failed" | "cancelled"));
-                if finished && status["status"] != "finish-migrate" {
-                    self.save_pending.store(false, Ordering::Relaxed);
-                    break;
-                }
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-            Ok(())
-        };
-        let slow = || QmpError::Slow { command: "the end of an aborted save".to_owned(), waited: STATE_TIMEOUT };
-        timeout(STATE_TIMEOUT, poll).await.unwrap_or_else(|_| Err(slow()))
+        if self.save_pending.load(Ordering::Relaxed) {
+            wait_until_save_has_ended(self.qmp()).await?;
+            self.save_pending.store(false, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     /// Loads another machine's device state into one started as [`crate::QemuLaunchPurpose::Incoming`], whose memory
@@ -209,6 +167,66 @@ impl QemuMachine {
             Err(_) => Err(error),
         }
     }
+}
+
+/// Has the paused machine of the VM `name` write its whole device state. Does not notice if QEMU exits after that.
+pub(crate) async fn migrate_to_pipe(qmp: &QmpClient, name: &str) -> Result<Bytes, DeviceStateSaveError> {
+    let name = || name.to_owned();
+    let failed = |source| DeviceStateSaveError::Qmp { name: name(), source };
+    let pipe_failed = |source| DeviceStateSaveError::Pipe { name: name(), source };
+    let ended_as = |status| DeviceStateSaveError::Failed { name: name(), status };
+
+    let (ours, theirs) = state_pipe().map_err(pipe_failed)?;
+    let mut ours = pipe::Receiver::from_owned_fd(ours).map_err(pipe_failed)?;
+    let mut migration = qmp.migration();
+
+    // The watched status is still that of the last migration. Only a later run tells how this save ends.
+    let previous_run = migration.borrow().run;
+    // Send both commands before the first reply; QEMU carries them out in order.
+    let mut getfd = qmp.begin("getfd", json!({ "fdname": PIPE_NAME }), Some(theirs)).map_err(failed)?;
+    let uri = json!({ "uri": format!("fd:{PIPE_NAME}") });
+    let mut migrate = qmp.begin("migrate", uri, None).map_err(failed)?;
+
+    let save = async {
+        getfd.wait(STATE_TIMEOUT).await.map_err(failed)?;
+        migrate.wait(STATE_TIMEOUT).await.map_err(failed)?;
+        let state = read_all(&mut ours).await.map_err(pipe_failed)?;
+        let state = state.ok_or_else(|| DeviceStateSaveError::TooLarge { name: name() })?;
+        let ended = migration.wait_for(|now| now.run > previous_run && now.outcome().is_some()).await;
+        match ended.ok().and_then(|run| run.outcome()) {
+            Some(Ok(())) => Ok(state),
+            Some(Err(status)) => Err(ended_as(status.to_string())),
+            None => Err(ended_as("the connection ended".to_owned())),
+        }
+    };
+
+    match timeout(STATE_TIMEOUT, save).await {
+        Ok(saved) => saved,
+        Err(_) => {
+            // Best effort: nobody waits for the reply.
+            let _ = qmp.begin("migrate_cancel", json!({}), None);
+            Err(DeviceStateSaveError::Timeout { name: name() })
+        }
+    }
+}
+
+/// Waits until QEMU has finished with its last save: until then it refuses to continue. No event reports this, so QEMU
+/// is polled.
+pub(crate) async fn wait_until_save_has_ended(qmp: &QmpClient) -> Result<(), QmpError> {
+    let poll = async {
+        loop {
+            let migration = qmp.execute("query-migrate", json!({}), STATE_TIMEOUT).await?;
+            let status = qmp.execute("query-status", json!({}), STATE_TIMEOUT).await?;
+            let finished =
+                matches!(migration["status"].as_str(), None | Some("none" | "completed" | "failed" | "cancelled"));
+            if finished && status["status"] != "finish-migrate" {
+                return Ok(());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    let slow = || QmpError::Slow { command: "the end of an aborted save".to_owned(), waited: STATE_TIMEOUT };
+    timeout(STATE_TIMEOUT, poll).await.unwrap_or_else(|_| Err(slow()))
 }
 
 /// Time within which QEMU exits after a failed load, if it does.

@@ -3,7 +3,7 @@
 use std::{
     io::{self, IoSlice, IoSliceMut},
     mem::MaybeUninit,
-    os::fd::{AsFd, OwnedFd},
+    os::fd::{AsFd, BorrowedFd, OwnedFd},
 };
 
 use rustix::net::{
@@ -37,18 +37,21 @@ pub(crate) async fn receive(socket: &UnixStream, bytes: &mut [u8]) -> io::Result
     socket.async_io(Interest::READABLE, read).await
 }
 
+/// Writes as many bytes as the socket takes now, and the descriptor with the first of them. Returns their number.
+pub(crate) fn try_send(socket: BorrowedFd<'_>, bytes: &[u8], descriptor: Option<BorrowedFd<'_>>) -> io::Result<usize> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    if descriptor.is_some() {
+        let passed = SendAncillaryMessage::ScmRights(descriptor.as_slice());
+        assert!(control.push(passed), "there is space for one descriptor");
+    }
+    Ok(sendmsg(socket, &[IoSlice::new(bytes)], &mut control, SendFlags::NOSIGNAL)?)
+}
+
 /// Writes all bytes, and the descriptor with the first of them.
 pub(crate) async fn send(socket: &UnixStream, mut bytes: &[u8], mut descriptor: Option<OwnedFd>) -> io::Result<()> {
     while !bytes.is_empty() {
-        let write = || {
-            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-            let mut control = SendAncillaryBuffer::new(&mut space);
-            let passed = descriptor.as_ref().map(|descriptor| [descriptor.as_fd()]);
-            if let Some(passed) = &passed {
-                assert!(control.push(SendAncillaryMessage::ScmRights(passed)), "there is space for one descriptor");
-            }
-            Ok(sendmsg(socket, &[IoSlice::new(bytes)], &mut control, SendFlags::NOSIGNAL)?)
-        };
+        let write = || try_send(socket.as_fd(), bytes, descriptor.as_ref().map(AsFd::as_fd));
         let sent = socket.async_io(Interest::WRITABLE, write).await?;
         descriptor = None;
         bytes = &bytes[sent..];

@@ -26,6 +26,7 @@ use rustix::{
 use crate::{
     DirtyTrackingRequirement, DirtyTrackingUnavailable, QemuProcessUser, QemuSpawnError,
     child_process::{SpawnedQemuProcess, UnreapedProcess},
+    machine_config::FILES_MAX,
     sys, syscall_injection,
 };
 
@@ -45,6 +46,8 @@ pub(crate) struct ForkExecRequest<'a> {
     /// Maximum number of threads of its user.
     pub(crate) threads: u64,
     pub(crate) tracking: DirtyTrackingRequirement,
+    /// A rescuer kills it after the daemon's death, so it gets no parent-death signal.
+    pub(crate) has_rescuer: bool,
 }
 
 impl<'a> ForkExecRequest<'a> {
@@ -62,7 +65,13 @@ impl<'a> ForkExecRequest<'a> {
             identity: None,
             threads: THREAD_OVERHEAD.into(),
             tracking: DirtyTrackingRequirement::Off,
+            has_rescuer: false,
         }
+    }
+
+    /// The signal that it gets when the spawner's thread ends.
+    fn death_signal(&self) -> Option<Signal> {
+        if self.has_rescuer { None } else { Some(Signal::KILL) }
     }
 }
 
@@ -72,6 +81,7 @@ impl<'a> ForkExecRequest<'a> {
 /// The step that failed; no process is left.
 pub(crate) fn execute(request: ForkExecRequest<'_>) -> Result<SpawnedQemuProcess, QemuSpawnError> {
     let name = request.name.to_owned();
+    let death_signal = request.death_signal();
     let is_tracking_required = request.tracking == DirtyTrackingRequirement::Required;
     let tracking = if cfg!(target_arch = "x86_64") { request.tracking } else { DirtyTrackingRequirement::Off };
 
@@ -79,7 +89,7 @@ pub(crate) fn execute(request: ForkExecRequest<'_>) -> Result<SpawnedQemuProcess
     let stderr = child.stderr.take().expect("standard error was asked for");
     let process = take_charge(child).map_err(QemuSpawnError::at_step(&name, "watch the process"))?;
 
-    let uffd = take_userfaultfd(&process, tracking, failed_step);
+    let uffd = take_userfaultfd(&process, tracking, death_signal, failed_step);
     // A child that was traced may be left stopped after a failure. One that refused to be traced just runs.
     let may_be_stuck = |error: &DirtyTrackingUnavailable| !error.left_it_running() && failed_step.is_none();
     match uffd {
@@ -92,6 +102,7 @@ pub(crate) fn execute(request: ForkExecRequest<'_>) -> Result<SpawnedQemuProcess
 /// Forks, runs the [`PreExecSetup`] in the child, and executes the program. Also returns the step that failed without
 /// preventing the start, which only optional tracing can.
 fn spawn(request: ForkExecRequest<'_>) -> Result<(Child, Option<PreExecStep>), QemuSpawnError> {
+    let death_signal = request.death_signal();
     let ForkExecRequest { binary, descriptors, groups, cgroup, tmp, identity, threads, tracking, .. } = request;
     let name = request.name.to_owned();
     let failed = |step| QemuSpawnError::at_step(request.name, step);
@@ -104,7 +115,17 @@ fn spawn(request: ForkExecRequest<'_>) -> Result<(Child, Option<PreExecStep>), Q
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
     let parent = rustix::process::getpid();
     let oom_score = child_oom_score().map_err(failed("read the daemon's oom_score_adj"))?;
-    let setup = PreExecSetup { oom_score, groups, cgroup, tmp, identity, threads, parent, progress: progress_theirs };
+    let setup = PreExecSetup {
+        oom_score,
+        groups,
+        cgroup,
+        tmp,
+        identity,
+        threads,
+        parent,
+        death_signal,
+        progress: progress_theirs,
+    };
     sys::before_exec(&mut command, descriptors, move || setup.run(tracking));
 
     let started = command.spawn();
@@ -153,6 +174,7 @@ fn take_charge(mut child: Child) -> io::Result<UnreapedProcess> {
 fn take_userfaultfd(
     process: &UnreapedProcess,
     tracking: DirtyTrackingRequirement,
+    death_signal: Option<Signal>,
     failed_step: Option<PreExecStep>,
 ) -> Result<OwnedFd, DirtyTrackingUnavailable> {
     match tracking {
@@ -162,7 +184,7 @@ fn take_userfaultfd(
             Err(DirtyTrackingUnavailable::Trace(Errno::EPERM))
         }
         DirtyTrackingRequirement::Optional | DirtyTrackingRequirement::Required => {
-            syscall_injection::take_userfaultfd(Pid::from_raw(process.pid), process.pidfd())
+            syscall_injection::take_userfaultfd(Pid::from_raw(process.pid), process.pidfd(), death_signal)
         }
     }
 }
@@ -208,10 +230,7 @@ impl PreExecStep {
     }
 }
 
-/// Maximum number of files that QEMU may have open; it has a few dozen.
-const FILES_MAX: u64 = 1024;
-
-/// The daemon has the memory of all guests mapped, so the OOM killer would pick it, and every guest would end. Children
+/// The daemon has the memory of all guests mapped, so the OOM killer would pick it, and every guest would pause. Children
 /// get an `oom_score_adj` that is higher by this much, and so do not inherit the exemption that the systemd unit gives
 /// the daemon.
 const OOM_SCORE_ABOVE_DAEMON: i32 = 500;
@@ -238,6 +257,7 @@ struct PreExecSetup {
     identity: Option<QemuProcessUser>,
     threads: u64,
     parent: rustix::process::Pid,
+    death_signal: Option<Signal>,
     progress: OwnedFd,
 }
 
@@ -257,7 +277,7 @@ impl PreExecSetup {
 
         let limit = |resource, max| setrlimit(resource, Rlimit { current: Some(max), maximum: Some(max) });
         self.check(PreExecStep::Core, limit(Resource::Core, 0))?;
-        self.check(PreExecStep::Limits, limit(Resource::Nofile, FILES_MAX))?;
+        self.check(PreExecStep::Limits, limit(Resource::Nofile, FILES_MAX.into()))?;
 
         if let Some(QemuProcessUser { uid, gid }) = self.identity {
             // The kernel counts threads per user, and each VM may have its own.
@@ -273,7 +293,7 @@ impl PreExecSetup {
 
         // Set this after the change of user, which clears it, and check the parent afterwards: it may have died before.
         // An exec may clear it again: see `syscall_injection`.
-        self.check(PreExecStep::DeathSignal, rustix::process::set_parent_process_death_signal(Some(Signal::KILL)))?;
+        self.check(PreExecStep::DeathSignal, rustix::process::set_parent_process_death_signal(self.death_signal))?;
         if rustix::process::getppid() != Some(self.parent) {
             return self.check(PreExecStep::Orphan, Err(Errno::ESRCH));
         }

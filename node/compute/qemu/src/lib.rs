@@ -37,6 +37,7 @@ mod pci_devices;
 mod qmp;
 mod ram_block_addresses;
 mod ram_section;
+mod rescue;
 mod secure_boot;
 mod smi_lock_workaround;
 mod spawner;
@@ -74,12 +75,13 @@ pub use machine::{
 };
 pub use machine_config::{
     Accelerator, DirtyTrackingRequirement, MachineConfig, MachineConfigError, QemuLaunchPurpose, QemuProcessUser,
-    UefiFlashDevices,
+    UefiFlashDevices, nbd_descriptor,
 };
 pub use pci_devices::{CDROM_DRIVES, CdromNbdSocket, DISKS_MAX, DiskNbdSocket, NICS_MAX, NicTapFd, VirtioOptions};
 pub use qmp::{PendingQmpReply, QmpClient, QmpError, QmpEvent, QmpMigrationError};
 pub use ram_block_addresses::RamBlockError;
 pub use ram_section::with_video;
+pub use rescue::{OrphanedMachine, RescueDescriptor, RescueDescriptors, RescueError, RescueMailbox};
 pub use secure_boot::has_keys;
 pub use spawner::{QemuSpawnError, QemuSpawner};
 pub use syscall_injection::DirtyTrackingUnavailable;

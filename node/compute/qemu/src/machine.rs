@@ -107,6 +107,21 @@ pub enum QemuMachineStatus {
     Failed(String),
 }
 
+impl QemuMachineStatus {
+    /// Interprets the reply to `query-status`.
+    pub(crate) fn from_reply(reply: &Value) -> Self {
+        if reply["running"].as_bool() == Some(true) {
+            return Self::Running;
+        }
+        match reply["status"].as_str().unwrap_or_default() {
+            "inmigrate" => Self::Incoming,
+            "io-error" => Self::DiskFailed,
+            status if PAUSED.contains(&status) => Self::Paused(status.to_owned()),
+            status => Self::Failed(status.to_owned()),
+        }
+    }
+}
+
 /// QEMU's run states for a guest that was paused on command, or whose pause had its own event.
 const PAUSED: [&str; 10] = [
     "colo",
@@ -386,16 +401,7 @@ impl QemuMachine {
     /// # Errors
     /// [`QmpError::Rejected`] or [`QmpError::Closed`].
     pub async fn status(&self) -> Result<QemuMachineStatus, QmpError> {
-        let reply = self.execute_without_timeout("query-status").await?;
-        if reply["running"].as_bool() == Some(true) {
-            return Ok(QemuMachineStatus::Running);
-        }
-        Ok(match reply["status"].as_str().unwrap_or_default() {
-            "inmigrate" => QemuMachineStatus::Incoming,
-            "io-error" => QemuMachineStatus::DiskFailed,
-            status if PAUSED.contains(&status) => QemuMachineStatus::Paused(status.to_owned()),
-            status => QemuMachineStatus::Failed(status.to_owned()),
-        })
+        Ok(QemuMachineStatus::from_reply(&self.execute_without_timeout("query-status").await?))
     }
 
     /// Lists the disks with a failed request, from 0, each with QEMU's reason. QEMU never clears a reason, so while the

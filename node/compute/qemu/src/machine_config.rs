@@ -38,6 +38,12 @@ const HYPER_V: &str =
 /// QEMU's name for the guest's memory.
 pub(crate) const MEMORY_ID: &str = "ram";
 
+/// Maximum number of files that QEMU may have open; it has a few dozen.
+pub(crate) const FILES_MAX: u16 = 1024;
+
+/// QEMU's names for the daemon's two monitors.
+pub(crate) const DAEMON_MONITORS: [&str; 2] = ["qmp", "saves"];
+
 /// QEMU maps the memory at a multiple of the huge page size; at other addresses it would get only small pages.
 const MEMORY_ALIGNMENT: u64 = 2 << 20;
 
@@ -168,6 +174,20 @@ pub struct MachineConfig {
     pub cgroup: Option<PathBuf>,
     /// Requirement for dirty tracking.
     pub tracking: DirtyTrackingRequirement,
+    /// QEMU's end of its rescuer's monitor ([`crate::RescueMailbox::post_monitor`]). With one, the process outlives the
+    /// daemon, and the rescuer has to kill it.
+    pub rescue_monitor: Option<OwnedFd>,
+}
+
+/// Renumbers QEMU's end of an NBD connection, so that QEMU can never open another file under that number.
+///
+/// After the connection breaks, QEMU closes the descriptor and keeps reconnecting to its number. It would close whatever
+/// has that number by then, such as the pipe for a rescued guest's state.
+///
+/// # Errors
+/// The daemon may not open more files than QEMU.
+pub fn nbd_descriptor(socket: &OwnedFd) -> std::io::Result<OwnedFd> {
+    Ok(rustix::io::fcntl_dupfd_cloexec(socket, FILES_MAX.into())?)
 }
 
 /// The descriptors a new process inherits, by number.
@@ -369,11 +389,13 @@ impl MachineConfig {
         }
     }
 
-    /// The two monitors, the serial console and the guest agent's channel.
+    /// The monitors, the serial console and the guest agent's channel.
     fn add_channels(&self, line: &mut QemuCommandBuilder, inherited: &InheritedFds<'_>) {
         let InheritedFds { qmp, save_qmp, serial, .. } = inherited;
-        line.with("-chardev", format!("socket,id=qmp,fd={qmp}")).with("-qmp", "chardev:qmp");
-        line.with("-chardev", format!("socket,id=saves,fd={save_qmp}")).with("-qmp", "chardev:saves");
+        let rescue_monitor = self.rescue_monitor.as_ref().map(|socket| ("rescue", socket.as_raw_fd()));
+        for (id, socket) in DAEMON_MONITORS.into_iter().zip([*qmp, *save_qmp]).chain(rescue_monitor) {
+            line.with("-chardev", format!("socket,id={id},fd={socket}")).with("-qmp", format!("chardev:{id}"));
+        }
         line.with("-chardev", format!("socket,id=console,fd={serial}")).with("-serial", "chardev:console");
         if let Some(agent) = &self.agent {
             line.with("-chardev", format!("socket,id=agent,fd={}", agent.as_raw_fd()));
@@ -591,6 +613,7 @@ mod tests {
             identity: None,
             cgroup: None,
             tracking: DirtyTrackingRequirement::Off,
+            rescue_monitor: None,
         }
     }
 

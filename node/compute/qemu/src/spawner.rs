@@ -3,6 +3,7 @@
 //! Two things belong to a thread and not to a process: tracing, and the signal a child gets when its parent dies. A
 //! QEMU started from a thread of a pool would be killed when the pool retires that thread. So one thread lives as long
 //! as the [`QemuSpawner`], and when it ends, with the daemon or before, the kernel kills every QEMU it started.
+//! Only one that has a [rescuer](crate::rescue) is exempt.
 //!
 //! Launches arrive in a bounded mailbox; processes go back to the caller. If the caller has gone away, its process is
 //! killed and reaped.
@@ -81,11 +82,13 @@ pub(crate) struct HelperProcessConfig {
     pub(crate) tmp: OwnedFd,
     pub(crate) identity: Option<QemuProcessUser>,
     pub(crate) cgroup: Option<PathBuf>,
+    /// See [`ForkExecRequest::has_rescuer`].
+    pub(crate) has_rescuer: bool,
 }
 
 type QemuSpawnJob = Box<dyn FnOnce() + Send>;
 
-/// Starts QEMUs. Dropping it or [shutting it down](Self::shutdown) kills all of them.
+/// Starts QEMUs. Dropping it or [shutting it down](Self::shutdown) kills all that have no rescuer.
 #[derive(Debug)]
 pub struct QemuSpawner {
     jobs: Mutex<Option<mpsc::Sender<QemuSpawnJob>>>,
@@ -205,6 +208,7 @@ fn start(launch: MachineConfig) -> Result<SpawnedQemuProcess, QemuSpawnError> {
         identity: launch.identity,
         threads: u64::from(launch.hot_add.max_vcpus.unwrap_or(launch.vcpus).saturating_add(THREAD_OVERHEAD)),
         tracking: launch.tracking,
+        has_rescuer: launch.rescue_monitor.is_some(),
         ..ForkExecRequest::new(&name, &launch.binary, "qemu", arguments)
     };
     let sockets = QemuControlSockets { qmp, save_qmp, serial };
@@ -218,7 +222,7 @@ fn inherited_descriptors(launch: &MachineConfig, inherited: &InheritedFds<'_>) -
     descriptors.extend(launch.nics.iter().map(|nic| nic.tap.as_raw_fd()));
     descriptors.extend(launch.disks.iter().map(|disk| disk.socket.as_raw_fd()));
     descriptors.extend(launch.cdroms.iter().map(|cdrom| cdrom.socket.as_raw_fd()));
-    descriptors.extend(launch.agent.iter().chain(&launch.tpm).map(AsRawFd::as_raw_fd));
+    descriptors.extend(launch.agent.iter().chain(&launch.tpm).chain(&launch.rescue_monitor).map(AsRawFd::as_raw_fd));
     if let Some(firmware) = &launch.firmware {
         descriptors.extend([firmware.code.as_raw_fd(), firmware.variables.as_raw_fd()]);
     }
@@ -227,11 +231,13 @@ fn inherited_descriptors(launch: &MachineConfig, inherited: &InheritedFds<'_>) -
 
 /// Starts one helper; runs on the spawner's thread.
 fn start_helper(launch: HelperProcessConfig) -> Result<SpawnedQemuProcess, QemuSpawnError> {
-    let HelperProcessConfig { name, binary, title, arguments, descriptors, tmp, identity, cgroup } = launch;
+    let HelperProcessConfig { name, binary, title, arguments, descriptors, tmp, identity, cgroup, has_rescuer } =
+        launch;
     execute(ForkExecRequest {
         descriptors: descriptors.iter().map(AsRawFd::as_raw_fd).collect(),
         cgroup: open_cgroup(&name, cgroup.as_deref())?,
         tmp: Some(tmp),
+        has_rescuer,
         identity,
         ..ForkExecRequest::new(&name, &binary, title, arguments)
     })

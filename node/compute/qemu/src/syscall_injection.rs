@@ -78,11 +78,15 @@ pub(crate) fn trace_me() -> Result<(), Errno> {
     ptrace::traceme()
 }
 
-/// Binds a child that stopped at exec to the life of this thread, takes a userfaultfd out of it, and lets it run.
+/// Sets the parent-death signal of a child that stopped at exec, takes a userfaultfd out of it, and lets it run.
 ///
 /// After an error the child may still be stopped. The caller must kill it unless
 /// [`DirtyTrackingUnavailable::left_it_running`].
-pub(crate) fn take_userfaultfd(pid: Pid, pidfd: BorrowedFd<'_>) -> Result<OwnedFd, DirtyTrackingUnavailable> {
+pub(crate) fn take_userfaultfd(
+    pid: Pid,
+    pidfd: BorrowedFd<'_>,
+    death_signal: Option<rustix::process::Signal>,
+) -> Result<OwnedFd, DirtyTrackingUnavailable> {
     wait_for_trap(pidfd)?;
     let traced = |errno| DirtyTrackingUnavailable::Trace(errno);
     ptrace::setoptions(pid, ptrace::Options::PTRACE_O_EXITKILL).map_err(traced)?;
@@ -107,7 +111,9 @@ pub(crate) fn take_userfaultfd(pid: Pid, pidfd: BorrowedFd<'_>) -> Result<OwnedF
         Ok(ptrace::getregs(pid).map_err(traced)?.rax.cast_signed())
     };
 
-    match call(SYS_PRCTL, PR_SET_PDEATHSIG, Signal::SIGKILL as u64)? {
+    // Zero stands for no signal.
+    let death_signal = death_signal.map_or(0, |signal| signal.as_raw().cast_unsigned());
+    match call(SYS_PRCTL, PR_SET_PDEATHSIG, death_signal.into())? {
         0 => {}
         error => return Err(DirtyTrackingUnavailable::DeathSignal(errno(error))),
     }

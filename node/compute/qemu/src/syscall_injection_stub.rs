@@ -28,6 +28,10 @@ pub(crate) fn trace_me() -> Result<(), Errno> {
     Err(Errno::ENOSYS)
 }
 
-pub(crate) fn take_userfaultfd(_: Pid, _: BorrowedFd<'_>) -> Result<OwnedFd, DirtyTrackingUnavailable> {
+pub(crate) fn take_userfaultfd(
+    _: Pid,
+    _: BorrowedFd<'_>,
+    _: Option<rustix::process::Signal>,
+) -> Result<OwnedFd, DirtyTrackingUnavailable> {
     Err(DirtyTrackingUnavailable::Architecture)
 }

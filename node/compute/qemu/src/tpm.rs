@@ -17,7 +17,7 @@ mod state_file;
 use std::{
     ffi::OsString,
     io,
-    os::fd::{AsRawFd, OwnedFd},
+    os::fd::{AsFd, AsRawFd, OwnedFd},
     path::PathBuf,
     time::Duration,
 };
@@ -32,7 +32,8 @@ use tokio::{
 
 use self::{saved_state_cache::SavedStateCache, state_file::SwtpmStateFile};
 use crate::{
-    ChildProcess, QemuExitStatus, QemuProcessExit, QemuProcessUser, QemuSpawnError, QemuSpawner,
+    ChildProcess, QemuExitStatus, QemuProcessExit, QemuProcessUser, QemuSpawnError, QemuSpawner, RescueDescriptor,
+    RescueMailbox,
     fd_passing::{self, pair},
     spawner::HelperProcessConfig,
 };
@@ -76,6 +77,8 @@ pub struct TpmLaunch {
     pub identity: Option<QemuProcessUser>,
     /// As [`crate::MachineConfig::cgroup`].
     pub cgroup: Option<PathBuf>,
+    /// The mailbox of its machine's rescuer, which takes over both channels if the daemon dies.
+    pub rescuer: Option<RescueMailbox>,
 }
 
 /// A TPM was not started, or serves its guest no longer.
@@ -110,6 +113,7 @@ pub struct SwtpmProcess {
     child: ChildProcess,
     file: SwtpmStateFile,
     control: TpmChannel,
+    rescuer: Option<RescueMailbox>,
 }
 
 /// Our ends of one channel.
@@ -119,6 +123,30 @@ struct TpmChannel {
     swtpm: UnixStream,
 }
 
+impl TpmChannel {
+    /// Connects QEMU and swtpm. A rescuer gets both ends under these names.
+    fn new(
+        qemu: UnixStream,
+        swtpm: UnixStream,
+        rescuer: Option<&RescueMailbox>,
+        (to_qemu, to_swtpm): (RescueDescriptor, RescueDescriptor),
+    ) -> io::Result<Self> {
+        if let Some(rescuer) = rescuer {
+            rescuer.post(to_qemu, qemu.as_fd())?;
+            rescuer.post(to_swtpm, swtpm.as_fd())?;
+        }
+        Ok(Self { qemu, swtpm })
+    }
+}
+
+impl Drop for TpmChannel {
+    /// The rescuer's duplicate would keep the connection open, and QEMU would wait for a TPM that has failed.
+    fn drop(&mut self) {
+        // It fails only if QEMU has gone.
+        let _ = rustix::net::shutdown(&self.qemu, rustix::net::Shutdown::Both);
+    }
+}
+
 impl SwtpmProcess {
     /// Starts a swtpm, and returns QEMU's end of its control channel. It must be [served](Self::serve) before QEMU
     /// starts.
@@ -126,7 +154,7 @@ impl SwtpmProcess {
     /// # Errors
     /// See [`TpmError`]; no process is left.
     pub async fn start(spawner: &QemuSpawner, launch: TpmLaunch) -> Result<(Self, OwnedFd), TpmError> {
-        let TpmLaunch { name, binary, state, identity, cgroup } = launch;
+        let TpmLaunch { name, binary, state, identity, cgroup, rescuer } = launch;
         let (file, tmp) = SwtpmStateFile::create(state, identity)?;
         let (qemu, qemu_end) = pair()?;
         let (swtpm, control) = pair()?;
@@ -134,9 +162,21 @@ impl SwtpmProcess {
         let channel = format!("type=unixio,clientfd={}", control.as_raw_fd());
         let arguments = ["socket", "--tpm2", "--tpmstate", &store, "--ctrl", &channel].map(OsString::from).into();
         let descriptors = vec![control];
-        let helper = HelperProcessConfig { name, binary, title: SWTPM, arguments, descriptors, tmp, identity, cgroup };
+        let has_rescuer = rescuer.is_some();
+        let helper = HelperProcessConfig {
+            name,
+            binary,
+            title: SWTPM,
+            arguments,
+            descriptors,
+            tmp,
+            identity,
+            cgroup,
+            has_rescuer,
+        };
         let child = spawner.spawn_helper(helper).await?;
-        Ok((Self { child, file, control: TpmChannel { qemu, swtpm } }, qemu_end))
+        let control = TpmChannel::new(qemu, swtpm, rescuer.as_ref(), RescueDescriptor::TPM_CONTROL)?;
+        Ok((Self { child, file, control, rescuer }, qemu_end))
     }
 
     /// Initialises a new TPM without a QEMU, and reads the state that swtpm stores.
@@ -171,7 +211,8 @@ impl SwtpmProcess {
         busy: &Mutex<()>,
         save: impl Fn(Bytes, TpmStateSource) -> F,
     ) -> Result<(), TpmError> {
-        let Err(error) = relay(&mut self.control, &mut self.file, busy, save).await else { return Ok(()) };
+        let relayed = relay(&mut self.control, &mut self.file, self.rescuer.as_ref(), busy, save).await;
+        let Err(error) = relayed else { return Ok(()) };
         let Ok(exit) = timeout(EXIT_GRACE, self.child.exited()).await else { return Err(error.into()) };
         // On a clean shutdown QEMU stops swtpm first, then exits.
         if exit.status == QemuExitStatus::Code(0)
@@ -187,6 +228,7 @@ impl SwtpmProcess {
 async fn relay<F: Future<Output = ()>>(
     control: &mut TpmChannel,
     file: &mut SwtpmStateFile,
+    rescuer: Option<&RescueMailbox>,
     busy: &Mutex<()>,
     save: impl Fn(Bytes, TpmStateSource) -> F,
 ) -> io::Result<()> {
@@ -208,7 +250,7 @@ async fn relay<F: Future<Output = ()>>(
                     continue;
                 }
                 let swtpm_end = match passed {
-                    Some(passed) => Some(open_command_channel(passed, &mut commands)?),
+                    Some(passed) => Some(open_command_channel(passed, rescuer, &mut commands)?),
                     None => None,
                 };
                 fd_passing::send(&control.swtpm, &request[..bytes], swtpm_end).await?;
@@ -247,9 +289,14 @@ async fn relay<F: Future<Output = ()>>(
 
 /// The only descriptor that QEMU passes is its channel for commands. The daemon keeps it, so that it sees every
 /// command. Returns the descriptor that swtpm gets instead.
-fn open_command_channel(from_qemu: OwnedFd, commands: &mut Option<TpmChannel>) -> io::Result<OwnedFd> {
+fn open_command_channel(
+    from_qemu: OwnedFd,
+    rescuer: Option<&RescueMailbox>,
+    commands: &mut Option<TpmChannel>,
+) -> io::Result<OwnedFd> {
     let (swtpm, swtpm_end) = pair()?;
-    *commands = Some(TpmChannel { qemu: fd_passing::into_async(from_qemu.into())?, swtpm });
+    let qemu = fd_passing::into_async(from_qemu.into())?;
+    *commands = Some(TpmChannel::new(qemu, swtpm, rescuer, RescueDescriptor::TPM_COMMANDS)?);
     Ok(swtpm_end)
 }
 
@@ -299,7 +346,8 @@ mod tests {
 
     async fn start(spawner: &QemuSpawner, binary: PathBuf) -> SwtpmProcess {
         let identity = Some(QemuProcessUser { uid: 65534, gid: 65534 });
-        let launch = TpmLaunch { name: "test".into(), binary, state: Bytes::new(), identity, cgroup: None };
+        let launch =
+            TpmLaunch { name: "test".into(), binary, state: Bytes::new(), identity, cgroup: None, rescuer: None };
         SwtpmProcess::start(spawner, launch).await.unwrap().0
     }
 
@@ -346,7 +394,7 @@ mod tests {
         };
         let busy = Mutex::new(());
         tokio::select! {
-            ended = relay(&mut control, &mut file, &busy, |_, _| async {}) => {
+            ended = relay(&mut control, &mut file, None, &busy, |_, _| async {}) => {
                 assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::TimedOut);
                 assert!(begun.elapsed() >= REPLY_TIMEOUT * 3, "the first request had its reply");
             }

@@ -2,7 +2,7 @@
 
 use pollux_state::{
     ClusterState,
-    feature_level::{FAILED_TAKEOVERS_SINCE, LEASES_SINCE, MIGRATION_LEASES_SINCE},
+    feature_level::{CRASH_RESCUE_SINCE, FAILED_TAKEOVERS_SINCE, LEASES_SINCE, MIGRATION_LEASES_SINCE},
     id::{Generation, Incarnation, NodeId, OpId, Owner, VmId},
     operation::{MigrationOptions, OperationKind},
     vm::{
@@ -64,6 +64,8 @@ pub struct VmRecordForActor {
     pub takeover: Option<TakeoverAwaitingLease>,
     /// True if the secondary may end a pair that protects, because it has lost its copy.
     pub secondary_may_end_pair: bool,
+    /// True if a guest that was rescued on its migration's target may resume there.
+    pub target_may_resume: bool,
     /// The newest incarnation of the daemon of its owner's node.
     pub owner_incarnation: Option<Incarnation>,
 }
@@ -124,6 +126,7 @@ fn record_of(state: &ClusterState, vm: &Vm) -> VmRecordForActor {
         secondary_may_end_pair: state.level >= FAILED_TAKEOVERS_SINCE,
         // Such a secondary waits for the owner first, and waits afresh if the owner's daemon restarts.
         owner_incarnation: owner_node.map(|node| node.incarnation),
+        target_may_resume: state.level >= CRASH_RESCUE_SINCE,
     }
 }
 
@@ -183,7 +186,12 @@ impl VmRecordForActor {
     /// would no longer recognize it.
     #[must_use]
     pub fn kept_generation(&self, kept: Generation, node: NodeId) -> Option<Generation> {
-        // A VM that has stopped or switched over to a migration target no longer continues from this copy.
+        if let VmOwnershipPhase::SwitchedOver { to, .. } = &self.phase {
+            // Only the target's own copy has this generation. The source's is out of date.
+            let is_on_target = to.node == node && self.generation == kept;
+            return (is_on_target && self.target_may_resume).then_some(kept);
+        }
+        // A VM that has stopped no longer continues from this copy.
         let (VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Migrating { from: owner, .. }) = &self.phase
         else {
             return None;

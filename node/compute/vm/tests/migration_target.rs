@@ -296,6 +296,24 @@ fn target_restart_before_resume_hands_back() {
 }
 
 #[test]
+fn guest_that_was_rescued_on_the_target_resumes_there() {
+    let switched_over = VmOwnershipPhase::SwitchedOver { op: OP, from: OTHER, to: ME_BEFORE };
+    let mut rig = VmCoreTestRig::with_kept_guest(6);
+    let fx = rig.commit(6, switched_over.clone());
+    assert!(matches!(proposed(&fx), Some(VmCommand::ResumeKeptGuest { .. })), "{fx:?}");
+    assert_eq!(rig.reply(&fx, owned(7)), [VmEffect::RestoreKept { generation: Generation(7) }]);
+
+    // A copy from before the switchover is out of date.
+    let mut stale = VmCoreTestRig::with_kept_guest(5);
+    assert_releases(&stale.commit(6, switched_over.clone()), &VmStopCause::DaemonEnded);
+
+    // An older cluster would refuse the entry.
+    let mut older = VmCoreTestRig::with_kept_guest(6);
+    older.record.target_may_resume = false;
+    assert_releases(&older.commit(6, switched_over), &VmStopCause::DaemonEnded);
+}
+
+#[test]
 fn target_restart_after_possible_resume_does_not_hand_back() {
     for unused_standby in [None, Some(NEXT_OP)] {
         let mut rig = VmCoreTestRig::after_restart(unused_standby);

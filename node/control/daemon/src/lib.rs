@@ -67,5 +67,6 @@ pub use nodes::host_check::check;
 pub use nodes::quorum_loss_recovery::{ClusterRecoveryError, plan, recover, rejoin};
 pub use nodes::witness_disk_durability::check as check_witness;
 pub use pollux_agent::qemu::QemuUidRange;
+pub use pollux_agent::qemu::{RESCUER_ARGUMENT, run_rescuer};
 pub use pollux_backup::{WORKER_ARGUMENT, WorkerProgram, run_worker};
 pub use pollux_pools::ScrubSettings;

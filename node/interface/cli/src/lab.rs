@@ -64,8 +64,10 @@ pub(crate) enum LabSubcommand {
     Unplug(LabPortArgs),
     /// Plug a port in again.
     Plug(LabPortArgs),
-    /// Kill a node's daemon.
+    /// Kill a node's daemon and its VMs, as if their host had died.
     Kill(LabNodeArgs),
+    /// Kill only a node's daemon, as a bug would. Its VMs are paused, and resume after `lab start`.
+    Crash(LabNodeArgs),
     /// Stop a node's daemon gracefully, as in a host shutdown.
     Stop(LabNodeArgs),
     /// Freeze a node's daemon.
@@ -191,6 +193,7 @@ pub(crate) async fn run(format: OutputFormat, verb: LabSubcommand) -> Result<(),
         LabSubcommand::Unplug(verb) => set_plugged(format, &verb, false),
         LabSubcommand::Plug(verb) => set_plugged(format, &verb, true),
         LabSubcommand::Kill(verb) => on_node(format, &verb, |lab, node| lab.kill(node)),
+        LabSubcommand::Crash(verb) => on_node(format, &verb, |lab, node| lab.crash(node)),
         LabSubcommand::Stop(verb) => on_node(format, &verb, |lab, node| lab.stop(node)),
         LabSubcommand::Pause(verb) => on_node(format, &verb.node, |lab, node| lab.pause(node, verb.with_vms)),
         LabSubcommand::Resume(verb) => on_node(format, &verb, |lab, node| lab.resume(node)),

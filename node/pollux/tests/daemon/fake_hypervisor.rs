@@ -19,7 +19,7 @@ use pollux_agent::{
         ConsoleWriteResult, Guest, GuestEvent, GuestInitialState, GuestLaunchRequest, GuestLauncher, GuestResumeError,
         HotplugError, KeptGuestInfo,
     },
-    platform::{HostHypervisorBackend, KeptGuestStoreConfig},
+    platform::{DaemonCrashReport, HostHypervisorBackend, KeptGuestStoreConfig},
 };
 use pollux_api::Blocker;
 use pollux_memory::{GuestMemory, PageSet};
@@ -180,10 +180,10 @@ impl HostHypervisorBackend for FakeHost {
         assert!(self.disks.set(disks).is_ok(), "a daemon sets this once");
     }
 
-    async fn enable_kept_guests(&self, _: KeptGuestStoreConfig) -> io::Result<()> {
+    async fn enable_kept_guests(&self, _: KeptGuestStoreConfig) -> io::Result<Option<DaemonCrashReport>> {
         self.hosts.change(|state| state.incarnations += 1);
         tokio::time::sleep(self.hosts.state().start_delay).await;
-        Ok(())
+        Ok(None)
     }
 
     fn can_keep_guests(&self) -> bool {

@@ -205,7 +205,7 @@ impl GuestClockDrift {
 }
 
 /// The host's monotonic clock, which is the same across processes.
-fn monotonic() -> Duration {
+pub(super) fn monotonic() -> Duration {
     read_clock(ClockId::Monotonic)
 }
 

@@ -5,6 +5,7 @@
 //! rule 4). UEFI variables are on a volume too, behind a [`FirmwareNvram`](pollux_volume::FirmwareNvram), and so is TPM
 //! state, behind a [`TpmSaver`].
 
+mod crash_handover;
 mod lockstep;
 mod secondary_replicas;
 mod server;

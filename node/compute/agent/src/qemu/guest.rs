@@ -6,6 +6,7 @@ mod hotplug;
 mod huge_pages;
 mod limits;
 mod replication;
+mod rescue_record;
 mod safe_save_point;
 
 use std::{
@@ -46,7 +47,7 @@ use super::{
     super::hypervisor_traits::{
         ConsoleWriteResult, Guest, GuestInitialState, GuestResourceUsage, GuestResumeError, HotplugError, KeptGuestInfo,
     },
-    GuestLaunchRequest, QemuMachineFactory, blocking, destroy_cgroup,
+    GuestLaunchRequest, MachineSupervision, QemuMachineFactory, blocking, destroy_cgroup,
     dirty_tracking::SharedDirtyTracker,
     driver_init_wait::GuestDriverInitTracker,
     drives::GuestDrives,
@@ -54,6 +55,7 @@ use super::{
     guest_agent_monitor::GuestAgentMonitor,
     nics::{GuestNics, NicPort},
     pause_resume::GuestPauseResumeState,
+    rescuer::{RescueRecord, Rescuer},
     trial_state_load::DeviceStateTrialLoader,
     video_memory_copy::{self, VideoMemoryCopy},
     zero_memory,
@@ -81,6 +83,10 @@ pub(super) struct QemuGuest {
     machine: QemuMachine,
     memory: Arc<GuestMemory>,
     cgroup: Option<Arc<VmCgroup>>,
+    rescuer: Option<Rescuer>,
+    /// The rescuer's current record.
+    /// Lock order: this, then the locks of the drives and the console.
+    rescue_record: SyncMutex<Option<RescueRecord>>,
     limits: watch::Sender<limits::WantedLimits>,
     dimm_slots: pollux_state::hot_add::DimmSlots,
     pub(super) nics: GuestNics,
@@ -140,7 +146,7 @@ impl QemuGuest {
         request: &GuestLaunchRequest,
         (mut machine, agent): (QemuMachine, Option<GuestAgent>),
         memory: Arc<GuestMemory>,
-        cgroup: Option<Arc<VmCgroup>>,
+        MachineSupervision { cgroup, rescuer }: MachineSupervision,
         ports: Vec<NicPort>,
         drives: GuestDrives,
     ) -> Arc<Self> {
@@ -164,6 +170,8 @@ impl QemuGuest {
             machine,
             memory,
             cgroup,
+            rescuer,
+            rescue_record: SyncMutex::default(),
             dimm_slots: request.dimm_slots,
             limits: watch::Sender::new(limits::WantedLimits { limits: request.spec.limits(), is_boosted: is_standby }),
             drives,
@@ -273,6 +281,7 @@ impl QemuGuest {
     async fn open_devices(&self, generation: Generation) -> GuestResult<()> {
         self.drives.open(generation).await?;
         self.resize_grown_disks().await?;
+        self.enable_rescue(generation)?;
         self.nics.open(generation).await
     }
 
@@ -372,6 +381,7 @@ impl Guest for QemuGuest {
     }
 
     async fn advance(&self, generation: Generation, time: Duration, keep: Option<VmEffectTicket>) -> GuestResult<()> {
+        self.enable_rescue(generation)?;
         self.nics.advance(generation, time, keep.map(fence_key)).await
     }
 
@@ -432,6 +442,10 @@ impl Guest for QemuGuest {
         Ok(())
     }
 
+    fn enable_rescue(&self, generation: Generation) -> GuestResult<()> {
+        self.write_rescue_record(Some(generation))
+    }
+
     async fn keep(&self, generation: Generation) -> GuestResult<()> {
         let kept =
             self.factory.kept_guests.get().ok_or_else(|| ReplicatedGuestError::new("this node keeps no guests"))?;
@@ -472,6 +486,8 @@ impl Guest for QemuGuest {
     }
 
     async fn destroy(&self) {
+        // A rescuer may let the guest run for a moment, which would change the memory under its trace or its next machine.
+        self.disable_rescue();
         // This is read first, because a stopped machine never counts as the owner of its memory.
         let owns_memory = self.owns_memory();
         self.stopped.cancel();
@@ -488,6 +504,9 @@ impl Guest for QemuGuest {
             tracing::warn!(%error, "cannot remove the throttle of a stopped guest");
         }
         destroy_cgroup(self.cgroup.clone()).await;
+        if let Some(rescuer) = &self.rescuer {
+            rescuer.stop().await;
+        }
         self.drives.shutdown().await;
         self.nics.destroy(&self.factory.roster.retired_counters).await;
 

@@ -8,7 +8,6 @@ use std::{
 
 use async_trait::async_trait;
 use pollux_api::Blocker;
-use pollux_cgroup::MemoryHolderCommand;
 use pollux_net::FrameCounters;
 use pollux_qemu::{
     Accelerator, HostCpuInfo, InstalledUefiFirmware, QemuHardware, QemuSpawnError, available_hardware, kvm_usable,
@@ -24,12 +23,15 @@ use pollux_volume::VolumeProvider;
 use pollux_wire::rpc_error_codes::error_chain;
 
 use super::{
-    QemuGuestLauncher, blocking, firmware::FirmwareError, kept_across_restart::GuestsKeptAcrossRestart,
+    QemuGuestLauncher, blocking,
+    firmware::FirmwareError,
+    kept_across_restart::{GuestsKeptAcrossRestart, KeptGuestSettings},
+    rescuer::{RESCUERS_TIMEOUT, RescuerLauncher, collect_crash_report},
     retained_memory::RetainedMemoryStore,
 };
 use crate::{
     ignore_not_found,
-    platform::{HostHypervisorBackend, KeptGuestStoreConfig},
+    platform::{DaemonCrashReport, HostHypervisorBackend, KeptGuestStoreConfig},
 };
 
 impl QemuGuestLauncher {
@@ -159,29 +161,47 @@ impl HostHypervisorBackend for QemuGuestLauncher {
         let _ = self.factory.disks.set(disks);
     }
 
-    async fn enable_kept_guests(&self, config: KeptGuestStoreConfig) -> io::Result<()> {
+    async fn enable_kept_guests(&self, config: KeptGuestStoreConfig) -> io::Result<Option<DaemonCrashReport>> {
         let KeptGuestStoreConfig { dir, boot_id, wait, resume_generation, volume_generation } = config;
         let Ok(groups) = &self.factory.cgroups else {
             // This incarnation cannot continue with any of them, and must not leave them to a later one: the log might
             // still be at the same generation then.
-            return ignore_not_found(std::fs::remove_dir_all(dir));
+            return ignore_not_found(std::fs::remove_dir_all(dir)).map(|()| None);
         };
 
-        // The simplest program that keeps a file open.
-        let arguments = vec![wait.as_secs_f64().ceil().to_string().into()];
-        let holder = MemoryHolderCommand { program: "sleep".into(), arguments };
-        let kept = GuestsKeptAcrossRestart::open(dir, boot_id, groups.clone(), holder)?;
+        // A rescuer's working directory is not the daemon's.
+        let settings = KeptGuestSettings { dir: std::path::absolute(&dir)?, boot_id, wait };
+        let kept = GuestsKeptAcrossRestart::open(settings.clone(), groups.clone())?;
         let adopter = kept.clone();
-        blocking(move || adopter.adopt_all(resume_generation, volume_generation)).await.map_err(io::Error::other)?;
+        let leftovers = groups.clone();
+        let adopt = move || {
+            // No old QEMU may use a guest's memory from here on (safety rule 37).
+            let orphans = leftovers.finish_rescues(RESCUERS_TIMEOUT);
+            let machines = collect_crash_report(&dir, &orphans);
+            let mut discarded = adopter.adopt_all(resume_generation, volume_generation)?;
+
+            let has_crashed = !machines.is_empty();
+            let not_kept = machines.into_iter().filter(|(vm, _)| !adopter.contains(*vm));
+            let lost = not_kept.filter_map(|(vm, failure)| Some((vm, failure.or_else(|| discarded.remove(&vm))?)));
+            Ok(has_crashed.then(|| DaemonCrashReport { lost: lost.collect() }))
+        };
+        let crash = blocking(adopt).await.map_err(io::Error::other)?;
         // Set once, when the daemon starts.
         let _ = self.factory.kept_guests.set(kept);
+        let _ = self.factory.rescuers.set(RescuerLauncher::new(groups.clone(), settings)?);
 
         let groups = groups.clone();
         let tasks = self.factory.tasks.clone();
         let retained =
             blocking(move || Ok(RetainedMemoryStore::open(groups, tasks))).await.map_err(io::Error::other)?;
         let _ = self.factory.retained.set(retained);
-        Ok(())
+        Ok(crash)
+    }
+
+    fn disable_rescues(&self) {
+        for guest in self.factory.roster.live_guests() {
+            guest.disable_rescue();
+        }
     }
 
     fn has_retained_memory(&self, vm: VmId) -> bool {

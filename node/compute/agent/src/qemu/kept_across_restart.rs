@@ -1,12 +1,12 @@
-//! Guests that a daemon keeps for its next incarnation (safety rule 22). Each has a file with everything except its
-//! memory, which a separate process holds.
+//! Guests that a daemon keeps for its next incarnation (safety rule 22), or their rescuers after its crash. Each has a
+//! file with everything except its memory, which a separate process holds.
 //!
 //! They are valid only during this host boot, and at the generation at which they were kept. Every new owner raises the
 //! generation, so a guest resumes at most once. The files need no sync, since they have to outlive a process, not the
 //! host.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs,
     io::{self, Write},
     os::{fd::OwnedFd, unix::fs::OpenOptionsExt},
@@ -37,6 +37,22 @@ pub(super) struct GuestsKeptAcrossRestart {
     inner: Arc<KeptGuestsInner>,
 }
 
+/// The place of a node's kept guests, and their lifetime.
+#[derive(Clone)]
+pub(super) struct KeptGuestSettings {
+    /// The directory with their files.
+    pub(super) dir: PathBuf,
+    /// The current boot of this host.
+    pub(super) boot_id: String,
+    /// Time for which they wait.
+    pub(super) wait: Duration,
+}
+
+/// The VM after which a file or a control group is named.
+pub(super) fn parse_vm_name(name: &str) -> Option<VmId> {
+    name.strip_prefix("vm-")?.parse().ok().map(VmId)
+}
+
 struct KeptGuestsInner {
     dir: PathBuf,
     boot: String,
@@ -62,14 +78,13 @@ struct KeptGuestHeader {
 }
 
 impl GuestsKeptAcrossRestart {
-    /// Guests in `dir` (made if missing), on a host with the current boot id `boot`.
-    pub(super) fn open(
-        dir: PathBuf,
-        boot: String,
-        cgroups: VmCgroupTree,
-        holder: MemoryHolderCommand,
-    ) -> io::Result<Self> {
+    /// Makes their directory if it is missing.
+    pub(super) fn open(settings: KeptGuestSettings, cgroups: VmCgroupTree) -> io::Result<Self> {
+        let KeptGuestSettings { dir, boot_id: boot, wait } = settings;
         fs::create_dir_all(&dir)?;
+        // The simplest program that keeps a file open.
+        let arguments = vec![wait.as_secs_f64().ceil().to_string().into()];
+        let holder = MemoryHolderCommand { program: "sleep".into(), arguments };
         Ok(Self { inner: Arc::new(KeptGuestsInner { dir, boot, cgroups, holder }) })
     }
 
@@ -78,20 +93,26 @@ impl GuestsKeptAcrossRestart {
         self.read(vm).ok().map(|(info, _)| info)
     }
 
-    /// At daemon start, adopts the kept guests for which `resume_generation` returns a generation to count them at, and
-    /// discards the rest. `volume_generation` gives the current generation of a volume.
+    /// True if `vm` has a complete file.
+    pub(super) fn contains(&self, vm: VmId) -> bool {
+        self.path(vm).exists()
+    }
+
+    /// At daemon start, adopts the kept guests for which `resume_generation` returns a generation to count them at.
+    /// Discards the rest, and returns them with the reasons. `volume_generation` gives the current generation of a volume.
     pub(super) fn adopt_all(
         &self,
         resume_generation: impl Fn(VmId, Generation) -> Option<Generation>,
         volume_generation: impl Fn(VolumeId) -> Option<Generation>,
-    ) -> GuestResult<()> {
+    ) -> GuestResult<BTreeMap<VmId, String>> {
         let KeptGuestsInner { dir, cgroups, .. } = &*self.inner;
         let files = fs::read_dir(dir).map_err(error_context("the guests kept by an earlier daemon"))?;
         let names = files.flatten().filter_map(|file| file.file_name().into_string().ok());
         let names: BTreeSet<String> = names.chain(cgroups.held_names()).collect();
 
+        let mut discarded = BTreeMap::new();
         for name in names {
-            let Some(vm) = name.strip_prefix("vm-").and_then(|number| number.parse().ok()).map(VmId) else {
+            let Some(vm) = parse_vm_name(&name) else {
                 // An incomplete file from an incarnation that was killed.
                 let _ = fs::remove_file(dir.join(name));
                 continue;
@@ -99,9 +120,10 @@ impl GuestsKeptAcrossRestart {
             if let Err(why) = self.adopt(vm, &resume_generation, &volume_generation) {
                 tracing::warn!(%vm, %why, "discarding a guest kept by an earlier daemon");
                 self.discard(vm)?;
+                discarded.insert(vm, why.to_string());
             }
         }
-        Ok(())
+        Ok(discarded)
     }
 
     fn adopt(

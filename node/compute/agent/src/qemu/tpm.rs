@@ -3,7 +3,6 @@
 use std::{os::fd::OwnedFd, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
-use pollux_cgroup::VmCgroup;
 use pollux_qemu::{SWTPM, SwtpmProcess, TpmError, TpmLaunch, TpmStateSource, find_swtpm};
 use pollux_replication::{GuestResult, ReplicatedGuestError};
 use pollux_volume::TpmSaver;
@@ -11,7 +10,7 @@ use pollux_wire::{id::VmId, rpc_error_codes::error_chain};
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::{GuestLaunchRequest, QemuGuestLauncher, QemuMachineFactory, error_context};
+use super::{GuestLaunchRequest, MachineSupervision, QemuGuestLauncher, QemuMachineFactory, error_context};
 
 /// A TPM's end of its volume.
 pub(super) struct TpmVolume {
@@ -44,7 +43,8 @@ impl QemuGuestLauncher {
     pub async fn test_swtpm(&self) -> Result<(), TpmError> {
         let Some(binary) = find_swtpm() else { return Ok(()) };
         let identity = self.factory.users.for_vm(VmId(0));
-        let launch = TpmLaunch { name: "self-test".into(), binary, state: Bytes::new(), identity, cgroup: None };
+        let launch =
+            TpmLaunch { name: "self-test".into(), binary, state: Bytes::new(), identity, cgroup: None, rescuer: None };
         let mut started = SwtpmProcess::start(&self.factory.spawner, launch).await?;
         let (tpm, _socket) = &mut started;
         tpm.self_test().await
@@ -57,7 +57,7 @@ impl QemuMachineFactory {
         &self,
         request: &GuestLaunchRequest,
         volume: TpmVolume,
-        group: Option<&VmCgroup>,
+        supervision: &MachineSupervision,
     ) -> GuestResult<OwnedFd> {
         let TpmVolume { state, saver, busy, failure, stop } = volume;
         let launch = TpmLaunch {
@@ -65,7 +65,8 @@ impl QemuMachineFactory {
             binary: swtpm_path().map_err(ReplicatedGuestError::new)?,
             state,
             identity: self.users.for_vm(request.vm),
-            cgroup: group.map(VmCgroup::procs),
+            cgroup: supervision.cgroup_procs(),
+            rescuer: supervision.mailbox().cloned(),
         };
         let (tpm, socket) = SwtpmProcess::start(&self.spawner, launch).await.map_err(error_context("its TPM"))?;
 

@@ -7,14 +7,13 @@ use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex as SyncMutex;
-use pollux_cgroup::VmCgroup;
 use pollux_memory::GuestMemory;
 use pollux_qemu::{DeviceStateLayout, QemuLaunchPurpose};
 use pollux_replication::{GuestResult, ReplicatedGuestError};
 use tokio::sync::mpsc;
 
 use super::{
-    super::hypervisor_traits::GuestInitialState, GuestLaunchRequest, QemuMachineFactory, destroy_cgroup,
+    super::hypervisor_traits::GuestInitialState, GuestLaunchRequest, MachineSupervision, QemuMachineFactory,
     drives::GuestDrives, nics::create_nic, video_memory_copy,
 };
 
@@ -62,9 +61,10 @@ impl QemuMachineFactory {
     async fn trial_load(&self, request: &GuestLaunchRequest, memory: &GuestMemory, state: Bytes) -> GuestResult<()> {
         // Each trial has a group of its own: an abandoned one may still be running.
         let number = self.trials.fetch_add(1, Ordering::Relaxed);
-        let group = self.create_cgroup(&format!("trial-{number}"), request).await?;
-        let loaded = self.load_and_drop(request, memory, group.as_deref(), state).await;
-        destroy_cgroup(group).await;
+        let cgroup = self.create_cgroup(&format!("trial-{number}"), request).await?;
+        let supervision = MachineSupervision { cgroup, rescuer: None };
+        let loaded = self.load_and_drop(request, memory, &supervision, state).await;
+        supervision.end().await;
         loaded
     }
 
@@ -72,7 +72,7 @@ impl QemuMachineFactory {
         &self,
         request: &GuestLaunchRequest,
         memory: &GuestMemory,
-        group: Option<&VmCgroup>,
+        supervision: &MachineSupervision,
         state: Bytes,
     ) -> GuestResult<()> {
         let mut nics = Vec::new();
@@ -85,7 +85,7 @@ impl QemuMachineFactory {
 
         let state = if request.spec.screen { video_memory_copy::append_to_state(state, memory) } else { state };
         let (drives, sockets) = GuestDrives::create(request, self.disks.get().cloned(), &self.uefi).await?;
-        let loaded = match self.start(request, memory, QemuLaunchPurpose::Trial, nics, sockets, group).await {
+        let loaded = match self.start(request, memory, QemuLaunchPurpose::Trial, nics, sockets, supervision).await {
             Ok((machine, _agent)) => {
                 let loaded = machine.load_state(state).await.map_err(ReplicatedGuestError::with_causes);
                 machine.kill();

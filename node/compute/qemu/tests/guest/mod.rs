@@ -112,6 +112,7 @@ impl QemuFixture {
             identity: rustix::process::geteuid().is_root().then_some(NOBODY),
             cgroup: None,
             tracking: DirtyTrackingRequirement::Required,
+            rescue_monitor: None,
         }
     }
 

@@ -106,7 +106,10 @@ impl IdleRole {
                 hand_back(core, fx, record, op, reason);
             }
             VmOwnershipPhase::SwitchedOver { op, to, .. } if to.node == me.node => {
-                if core.unused_standby == Some(op) {
+                if record.target_may_resume && core.kept_generation == Some(record.generation) {
+                    // The earlier incarnation crashed, and its guest was rescued (safety rule 37).
+                    claim_kept_guest(core, fx, record);
+                } else if core.unused_standby == Some(op) {
                     // The earlier incarnation's standby certainly never ran, so the source may resume (safety rule 17).
                     hand_back(core, fx, record, op, RESTARTED.into());
                 } else {

@@ -91,6 +91,7 @@ impl VmCoreTestRig {
             yields_to_priority: false,
             takeover: None,
             secondary_may_end_pair: true,
+            target_may_resume: true,
             owner_incarnation: None,
         };
         Self { core: VmCore::new(ME, VM, LIMITS, inherited), record, now: 10_000, index: 100 }

@@ -105,6 +105,8 @@ pub(super) async fn begin(
                 service.cluster.applied().chaos.fault.as_ref().map_or_else(String::new, InjectedFault::describe);
             // Without the marker, the daemon would restart immediately.
             restart_delay::write_marker(&service.dir, left, state).map_err(io::Error::other)?;
+            // This fault stands for the death of the host.
+            service.local.hypervisor.disable_rescues();
             daemon_process_faults::kill()?;
         }
         FaultKind::KillVm => {

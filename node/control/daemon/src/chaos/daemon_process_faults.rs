@@ -15,20 +15,24 @@ use nix::{
 use rustix::process::{Signal, getpid, kill_process};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::lifecycle::systemd_restart_query;
+use crate::lifecycle::{systemd_restart_query, watchdog};
 
 /// Repeat interval of SIGCONT, in case the process stops only after the first one.
 const WAKE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time in which a stop certainly reaches every thread.
 const STOPPED_WITHIN: Duration = Duration::from_millis(200);
 
-/// Kills this process, and with it the guests' machines.
+/// Kills this process.
 pub(super) fn kill() -> io::Result<()> {
     Ok(kill_process(getpid(), Signal::KILL)?)
 }
 
 /// Stops this process for `time`. The kernel wakes it: nothing else here could. Requires a tokio runtime.
 pub(super) fn pause(time: Duration) -> io::Result<()> {
+    watchdog::extended_by(time, || stop_for(time))
+}
+
+fn stop_for(time: Duration) -> io::Result<()> {
     // A timer of zero never fires.
     let time = time.max(STOPPED_WITHIN);
 

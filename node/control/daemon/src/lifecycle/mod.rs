@@ -1,8 +1,10 @@
 //! Starting and stopping the daemon.
 
+mod crash_report;
 pub(crate) mod host_exit;
 pub(crate) mod run;
 pub(crate) mod shutdown;
 pub(crate) mod startup_entries;
 pub(crate) mod systemd_restart_query;
 pub(crate) mod unavailable_api;
+pub(crate) mod watchdog;

@@ -7,11 +7,11 @@ use std::{
     time::Duration,
 };
 
-use futures::future::{LocalBoxFuture, join, join4, join5};
+use futures::future::{LocalBoxFuture, join, join3, join4, join5};
 use pollux_agent::{
     DECISION_TIMEOUT_MS, DaemonUptimeClock, GuestLeases, GuestNeverRanMarkers, KEEP_GUEST_TIMEOUT_MS, VmActorRegistry,
     VmActorSharedContext, WitnessPlatform,
-    platform::{HostHypervisorBackend, KeptGuestStoreConfig},
+    platform::{DaemonCrashReport, HostHypervisorBackend, KeptGuestStoreConfig},
     qemu::{QemuGuestLauncher, QemuUidRange},
 };
 use pollux_failpoints::{failpoints, safeguard_switches};
@@ -22,7 +22,7 @@ use pollux_panics::supervise;
 use pollux_pools::{NodeStorage, ScrubSettings};
 use pollux_raft::{Consensus, ConsensusConfig, RaftStoreLocation};
 use pollux_stamps::IdGenerator;
-use pollux_state::{Proposal, id::Owner};
+use pollux_state::{Command, Proposal, id::Owner};
 use pollux_state_dir::{
     cluster_identity_switch,
     dir::{self, NodeConfigFile, StateDir},
@@ -41,8 +41,9 @@ use crate::{
     error::DaemonRunError,
     host_secrets,
     lifecycle::{
+        crash_report,
         shutdown::{self, ShutdownSignal},
-        startup_entries,
+        startup_entries, watchdog,
     },
     local_runtime::LocalRuntime,
     metrics::{self, MetricsError},
@@ -95,8 +96,8 @@ pub struct DaemonRunConfig {
     pub backup_worker: pollux_backup::WorkerProgram,
     /// Time for guests to shut down when the daemon stops. Zero: they are not asked.
     pub stop_guests: Duration,
-    /// How long paused guests wait for the next daemon when only this one is stopped. Zero: they wait only during a
-    /// known restart ([`ShutdownSignal::restarting`]).
+    /// How long paused guests wait for the next daemon when only this one is stopped. Zero: they wait only after a
+    /// crash, or during a known restart ([`ShutdownSignal::restarting`]).
     pub keep_guests: Duration,
     /// The sysrq trigger file. `None`: fault injection cannot reset this host.
     pub reset_by: Option<PathBuf>,
@@ -125,7 +126,10 @@ async fn run_on_this_host(config: DaemonRunConfig) -> Result<(), DaemonRunError>
         let launcher = QemuGuestLauncher::start(qemu, &firmware, users, group, ioeventfd)?;
         Ok(Arc::new(launcher) as Arc<dyn HostHypervisorBackend>)
     };
-    Box::pin(run_with(config, shutdown, machines)).await
+    tokio::select! {
+        result = Box::pin(run_with(config, shutdown, machines)) => result,
+        Err(source) = watchdog::feed() => Err(DaemonRunError::Io { what: "the watchdog's thread", source }),
+    }
 }
 
 /// Runs a daemon until `shutdown` is signalled. `machines` creates the guest platform from the cgroup's name. It is
@@ -283,7 +287,7 @@ impl RunningDaemon {
         // These are the journals of VM creations that earlier daemons did not finish. Any written from here on belong
         // to this daemon.
         let leftovers = storage::vm_creation_journal::load_leftovers(&self.dir);
-        self.start().await?;
+        let crash = self.start().await?;
 
         let pruning = async {
             // `moved` has the new addresses of other nodes, for as long as the log may hold their old ones.
@@ -298,14 +302,16 @@ impl RunningDaemon {
         let sweeping = retained_memory::sweep(&self.daemon.vms);
         let uplinks = Box::pin(uplink_monitor::run(&self.daemon.uplinks));
         let ca_key = Box::pin(ca_key_replication::run(&self.daemon.ca_key));
-        let work =
-            join(join5(pruning, recovering, sweeping, uplinks, ca_key), Box::pin(backups::run(&self.daemon.backups)));
+        let reporting = Box::pin(crash_report::propose(&self.daemon.cluster, crash));
+        let upkeep = join5(pruning, recovering, sweeping, uplinks, ca_key);
+        let work = join3(reporting, upkeep, Box::pin(backups::run(&self.daemon.backups)));
         self.shutdown.requested.run_until_cancelled(work).await;
         Ok(())
     }
 
-    /// Commits this incarnation of the daemon, then starts to manage the node's volumes and VMs.
-    async fn start(&self) -> Result<(), DaemonRunError> {
+    /// Commits this incarnation of the daemon, then starts to manage the node's volumes and VMs. Returns the entry that
+    /// reports a crash of the previous daemon.
+    async fn start(&self) -> Result<Option<Command>, DaemonRunError> {
         let Self { dir, daemon, .. } = self;
         if !daemon.cluster.is_witness() {
             // Removes the control groups with which an earlier daemon throttled vCPUs. A witness has no guests.
@@ -349,8 +355,10 @@ impl RunningDaemon {
         let bulk = Arc::new(BandwidthBudget::new(self.config.bulk_bandwidth));
         // VMs come last: they need their volumes, and must find their kept guests instead of booting anew.
         self.start_volumes(me, boot.clone(), bulk.clone());
-        self.adopt_kept_guests(boot.clone()).await?;
-        self.start_vms(me, boot, bulk)
+        let crash = self.adopt_kept_guests(boot.clone()).await?;
+        let report = crash.and_then(|crash| crash_report::to_command(&daemon.cluster, crash));
+        self.start_vms(me, boot, bulk)?;
+        Ok(report)
     }
 
     /// Starts serving this node's replicas, and lets its VMs open volumes.
@@ -377,7 +385,7 @@ impl RunningDaemon {
     }
 
     /// Adopts the guests kept by the previous daemon, and prepares to keep them for the next.
-    async fn adopt_kept_guests(&self, boot_id: String) -> Result<(), DaemonRunError> {
+    async fn adopt_kept_guests(&self, boot_id: String) -> Result<Option<DaemonCrashReport>, DaemonRunError> {
         let applied = self.daemon.cluster.consensus.watch().borrow().clone();
         let node = self.daemon.cluster.identity.node();
         let state = applied.state.clone();

@@ -116,6 +116,8 @@ pub struct VolumeStatus {
     pub stop_reason: Option<MirrorStopReason>,
     /// Replicas from which the secondary of a lockstep guest may resume. They must not be removed.
     pub rollback_replicas: Vec<ReplicaId>,
+    /// See [`VolumeHandover::boot_ids`].
+    pub boot_ids: BTreeMap<ReplicaId, String>,
 }
 
 impl VolumeStatus {
@@ -152,6 +154,18 @@ impl VolumeHandle {
     #[must_use]
     pub fn generation(&self) -> Generation {
         self.generation
+    }
+
+    /// The handover for the next writer if this daemon crashes (safety rule 37). An outdated one is safe: the replicas
+    /// that it does not name count as rebooted. `None`: the volume has lost writes that the guest relies on.
+    #[must_use]
+    pub fn handover_after_crash(&self) -> Option<VolumeHandover> {
+        let status = self.status.borrow();
+        if status.stop_reason.is_some_and(MirrorStopReason::loses_writes) {
+            return None;
+        }
+        let boot_ids = status.boot_ids.clone();
+        Some(VolumeHandover { boot_ids, written_generation: Some(self.generation), ..VolumeHandover::default() })
     }
 
     /// True if it is still in use.
@@ -386,6 +400,7 @@ impl Volume {
             last_request_failed: self.last_request_failed,
             stop_reason: self.stopped,
             rollback_replicas: self.peers.rollback_replicas(),
+            boot_ids: self.peers.boot_ids(&self.mirror),
         };
         self.status.send_if_modified(|shown| {
             let has_changed = *shown != status;

@@ -10,7 +10,7 @@ use pollux_disk::{
     BlockBackend,
     nbd::{NbdExit, NbdServeOptions, serve},
 };
-use pollux_qemu::{has_keys, is_variable_store};
+use pollux_qemu::{has_keys, is_variable_store, nbd_descriptor};
 use pollux_replication::GuestResult;
 use pollux_state::id::VolumeId;
 use pollux_volume::{
@@ -55,7 +55,9 @@ pub(super) fn socket_pair() -> GuestResult<(net::UnixStream, OwnedFd)> {
     let _ = set_socket_send_buffer_size_force(&theirs, WRITE_BUFFER_BYTES);
     ours.set_nonblocking(true).map_err(error_context("a disk's socket"))?;
     let ours = net::UnixStream::from_std(ours).map_err(error_context("a disk's socket"))?;
-    Ok((ours, theirs.into()))
+    let theirs = OwnedFd::from(theirs);
+    // The old number works too, but a rescue of the guest may then fail.
+    Ok((ours, nbd_descriptor(&theirs).unwrap_or(theirs)))
 }
 
 /// A drive's end of its connection with QEMU.

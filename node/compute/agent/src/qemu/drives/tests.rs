@@ -240,7 +240,27 @@ async fn lost_writes_force_a_reboot() {
     let over = status.wait_for(|status| status.stop_reason.is_some());
     assert!(tokio::time::timeout(Duration::from_secs(10), over).await.is_ok(), "it is still in use");
     assert!(drives.lost_writes().is_some_and(|why| why.contains("removed from the in-sync set")));
+    assert_eq!(drives.handovers_after_crash(), None, "a crash must not hide the loss");
     drives.shutdown().await;
+}
+
+#[tokio::test]
+async fn record_for_a_crash_lets_the_guest_resume_only_on_intact_replicas() {
+    let (crashed, _node, _guards) = one_disk();
+    crashed.open(Generation(5)).await.unwrap();
+    let record = crashed.handovers_after_crash().unwrap();
+    crashed.shutdown().await;
+
+    let mut before_a_reboot = record.clone();
+    before_a_reboot[0].boot_ids.insert(REPLICA, "an earlier boot".into());
+    for (handovers, resumes) in [(record, true), (before_a_reboot, false)] {
+        let (next, _node, _guards) = one_disk();
+        next.receive(pack(&handovers, &Bytes::new()).unwrap()).unwrap();
+        // A crash before the volume is open must pass the same boot IDs on.
+        assert_eq!(next.handovers_after_crash().unwrap()[0].boot_ids, handovers[0].boot_ids);
+        assert_eq!(next.open(Generation(6)).await.is_ok(), resumes);
+        next.shutdown().await;
+    }
 }
 
 #[tokio::test]

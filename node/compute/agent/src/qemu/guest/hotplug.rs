@@ -92,6 +92,7 @@ impl QemuGuest {
         let Some(socket) = socket else { return Ok(()) };
 
         let plugged = async {
+            self.refresh_rescue_record().map_err(HotplugError::NotAttached)?;
             // The secondary must have an epoch that names the volume before the guest gets it (safety rule 27).
             self.wait_next_epoch_acked().await.map_err(HotplugError::NotAttached)?;
             let _running = self.lock_running().await?;

@@ -62,6 +62,7 @@ pub(super) const PRINTED: &[(&str, &str)] = &[
     ("lab pause", "lab"),
     ("lab plug", "lab"),
     ("lab restart", "lab"),
+    ("lab crash", "lab"),
     ("lab resume", "lab"),
     ("lab start", "lab"),
     ("lab status", "lab"),
