@@ -229,7 +229,7 @@ pub trait Guest: ReplicableGuest {
     async fn load(&self, state: Bytes) -> GuestResult<()>;
 
     /// This machine has the guest at `generation`, which survives a crash of the daemon from here on (safety rule 37).
-    /// [`Self::resume`] and [`Self::advance`] imply this.
+    /// [`Self::resume`] implies this.
     ///
     /// # Errors
     /// If it would not survive.

@@ -381,7 +381,7 @@ impl Guest for QemuGuest {
     }
 
     async fn advance(&self, generation: Generation, time: Duration, keep: Option<VmEffectTicket>) -> GuestResult<()> {
-        self.enable_rescue(generation)?;
+        self.advance_rescue_record(generation)?;
         self.nics.advance(generation, time, keep.map(fence_key)).await
     }
 

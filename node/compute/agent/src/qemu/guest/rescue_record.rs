@@ -23,6 +23,12 @@ impl QemuGuest {
         self.write_rescue_record(None)
     }
 
+    /// Raises the record's generation, if there is a record: a successor's pair may change before it has the guest.
+    pub(super) fn advance_rescue_record(&self, generation: Generation) -> GuestResult<()> {
+        let has_record = self.rescue_record.lock().is_some();
+        self.write_rescue_record(has_record.then_some(generation))
+    }
+
     /// Writes the record for this generation, or else for that of the last record.
     pub(super) fn write_rescue_record(&self, generation: Option<Generation>) -> GuestResult<()> {
         let Some(rescuer) = &self.rescuer else { return Ok(()) };
