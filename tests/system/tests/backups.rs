@@ -4,7 +4,7 @@ use std::{fs, path::PathBuf, process::Command};
 
 use pollux_system_tests::{
     ADDRESS, SETTLE, SMALL_POOL, TestCluster, TestGuestClient, assert_succeeds, exit, guest_image,
-    postgres_ledger::PostgresCommitLedger, wait_true, wait_until,
+    postgres_ledger::PostgresCommitLedger, wait_for, wait_true, wait_until,
 };
 use serde_json::Value;
 
@@ -102,6 +102,37 @@ fn increments_survive_lockstep_failover_and_crash() {
     let failing = ["backup", "prove", "web", "--check", "exit 3", "--prove-timeout", "60s"];
     cluster.pollux("n3", &failing).assert_refused(exit::FAILED, &["the check has failed with exit code 3"]);
     assert_eq!(cluster.run("n3", "vm list").json::<Vec<Value>>().len(), 1);
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn guest_and_its_backups_survive_a_daemon_crash_during_a_backup() {
+    let cluster = TestCluster::start(3);
+    let dir = tempfile::tempdir().unwrap();
+    cluster.restart_with("n1", &["--bulk-bandwidth", "20Mbit"]);
+    let (guest, boot) = cluster.boot_with_volume("128M", &["n1", "n2"]);
+    add_vault(&cluster, dir.path());
+    guest.start_disk_workload(BLOCKS, 50);
+    back_up(&cluster, &guest, "n2");
+    write_payload(&guest, 48);
+
+    let _: Value = cluster.run("n2", "backup create web --no-wait").json();
+    let packs = || pack_count(&dir.path().join("vault"));
+    let packs_before = packs();
+    wait_until("the backup to store data", packs, |packs| *packs > packs_before);
+    cluster.crash("n1");
+    assert_eq!(cluster.run("n2", "backup list web").json::<Vec<Value>>().len(), 1, "it had finished already");
+    cluster.start_node("n1");
+
+    assert_eq!(guest.boot_id(), boot);
+    wait_for("another backup", 2 * SETTLE, || cluster.run("n2", "backup create web").try_json::<Value>());
+    back_up(&cluster, &guest, "n2");
+    guest.check_disk();
+}
+
+fn pack_count(vault: &std::path::Path) -> usize {
+    let prefixes = fs::read_dir(vault.join("data")).unwrap().flatten();
+    prefixes.flat_map(|prefix| fs::read_dir(prefix.path())).map(Iterator::count).sum()
 }
 
 #[test]

@@ -20,7 +20,7 @@ const BLOCKS: u32 = 2048;
 const RATE: u32 = 200;
 
 /// Starts three nodes, and a guest on n1 that keeps writing to a mirrored disk. Also returns its boot ID.
-fn start_with_writing_guest(replicas: &[&str]) -> (TestCluster, TestGuestClient, String) {
+pub(crate) fn start_with_writing_guest(replicas: &[&str]) -> (TestCluster, TestGuestClient, String) {
     let cluster = TestCluster::start(3);
     let (guest, boot) = cluster.boot_with_volume("64M", replicas);
     guest.request("FILL 8 random");
@@ -30,7 +30,7 @@ fn start_with_writing_guest(replicas: &[&str]) -> (TestCluster, TestGuestClient,
 
 /// Runs `fault` while clients talk to the guest, and checks that it has lost no memory, connection or write.
 #[track_caller]
-fn assert_survives(cluster: &TestCluster, guest: &TestGuestClient, boot: &str, fault: impl FnOnce()) {
+pub(crate) fn assert_survives(cluster: &TestCluster, guest: &TestGuestClient, boot: &str, fault: impl FnOnce()) {
     let monitor = cluster.monitor(guest);
     monitor.wait_first_acks();
     fault();
@@ -43,12 +43,12 @@ fn assert_survives(cluster: &TestCluster, guest: &TestGuestClient, boot: &str, f
     report.assert_nothing_lost(boot);
 }
 
-fn crash_and_restart(cluster: &TestCluster, node: &str) {
+pub(crate) fn crash_and_restart(cluster: &TestCluster, node: &str) {
     cluster.crash(node);
     cluster.start_node(node);
 }
 
-fn crash_and_restart_all(cluster: &TestCluster) {
+pub(crate) fn crash_and_restart_all(cluster: &TestCluster) {
     // They stop first, so that none sees another die.
     for node in cluster.nodes() {
         cluster.lab().pause(node, false).expect("it runs");
@@ -124,7 +124,7 @@ fn long_guest_with_uefi_tpm_sata_and_a_screen_survives_crashes_on_qemu_7_2() {
 }
 
 /// Crashes the daemon of a writing guest, whose volume `data` has a replica on each node.
-pub(crate) fn crash_under_every_protection(cluster: &TestCluster, guest: &TestGuestClient, boot: &str) {
+fn crash_under_every_protection(cluster: &TestCluster, guest: &TestGuestClient, boot: &str) {
     for protection in ["none", "restart", "lockstep"] {
         let _ = cluster.run("n2", &format!("vm protect web {protection}")).code(0);
         for victims in ["the owner", "the owner as the leader", "all"] {
@@ -182,7 +182,7 @@ fn guest_with_uefi_tpm_sata_and_a_screen_survives_a_crash() {
 }
 
 /// Boots a writing guest with every kind of device on n1, and crashes its daemon twice. Also returns its boot ID.
-pub(crate) fn crash_with_all_devices(cluster: &TestCluster) -> (TestGuestClient, String) {
+fn crash_with_all_devices(cluster: &TestCluster) -> (TestGuestClient, String) {
     cluster.create_volume("data", "64M", &["n1", "n2", "n3"]);
     let disk = cluster.dir("n1").join("uefi.img");
     guest_image::uefi_disk(&disk, &format!("{} pollux.ip={ADDRESS}/24", guest_image::KERNEL_OPTIONS));

@@ -7,6 +7,8 @@ use pollux_system_tests::{
 };
 use serde_json::Value;
 
+use crate::daemon_crash;
+
 /// On an emulated host with a core of its own, the boot takes up to 90 s, 70 of them in the firmware.
 const UEFI_BOOT_TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -136,6 +138,22 @@ fn kvm_uefi_guest_survives_daemon_restart_and_migration() {
         guest.check_memory();
         assert_eq!(guest.boot_id(), boot);
         assert!(guest.shell("ls /sys/firmware/efi/efivars").contains("BootOrder"));
+    });
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn kvm_guest_survives_daemon_crashes() {
+    under_kvm(|| {
+        let (cluster, guest, boot) = daemon_crash::start_with_writing_guest(&["n1", "n2"]);
+        let lag_ms = guest.clock_lag_ms();
+        for _ in 0..2 {
+            daemon_crash::assert_survives(&cluster, &guest, &boot, || daemon_crash::crash_and_restart(&cluster, "n1"));
+            wait_clock(&guest, lag_ms);
+        }
+
+        cluster.enable_lockstep("n3");
+        daemon_crash::assert_survives(&cluster, &guest, &boot, || daemon_crash::crash_and_restart_all(&cluster));
     });
 }
 

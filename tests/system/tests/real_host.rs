@@ -13,6 +13,8 @@ use serde_json::Value;
 /// Its name as a node, and its address.
 const NAME: &str = "n4";
 const ADDRESS: &str = "10.78.0.10";
+/// Prints the process ID of its daemon.
+const MAIN_PID: &str = "systemctl show --value -p MainPID pollux";
 /// Longest wait for it: without hardware virtualisation it boots for a minute.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(400);
 
@@ -21,7 +23,7 @@ const REJOIN_TIMEOUT: Duration = Duration::from_secs(400);
 fn debian_host_recovers_from_kill_and_reset() {
     let cluster = TestCluster::start(3);
     let (host, boot) = boot_and_join(&cluster);
-    let score = host.run_ok("cat /proc/$(systemctl show --value -p MainPID pollux)/oom_score_adj");
+    let score = host.run_ok(&format!("cat /proc/$({MAIN_PID})/oom_score_adj"));
     assert_eq!(score.trim(), "-1000", "the OOM killer must spare the daemon");
     let inject =
         |args: &[&str]| cluster.pollux("n1", &[&["chaos", "inject", NAME], args, &["--accept", NAME]].concat());
@@ -34,8 +36,19 @@ fn debian_host_recovers_from_kill_and_reset() {
     inject(&["reset"]).assert_refused(4, &["reset"]);
     let before = cluster.node("n1", NAME);
     let _: Value = inject(&["kill", "--for", "5s"]).json();
-    let before = wait_rejoined(&cluster, &before);
+    wait_rejoined(&cluster, &before);
     assert_eq!(host.wait_for_boot(), boot, "only the daemon was killed");
+
+    // The watchdog leaves an injected pause alone, although it outlasts the timeout. A hang ends the daemon.
+    let _: Value = cluster.run("n1", "chaos abort --operator test").json();
+    let _: Value = allow("pause").json();
+    let daemon = host.run_ok(MAIN_PID);
+    let _: Value = inject(&["pause", "--for", "45s"]).json();
+    let before = wait_rejoined(&cluster, &Node::default());
+    assert_eq!(host.run_ok(MAIN_PID), daemon, "the watchdog has ended a paused daemon");
+    host.run_ok(&format!("kill -STOP {}", daemon.trim()));
+    let before = wait_rejoined(&cluster, &before);
+    assert!(host.run_ok("journalctl -u pollux").contains("Watchdog timeout"));
 
     // The kernel resets the host without syncing.
     let _: Value = cluster.run("n1", "chaos abort --operator test").json();

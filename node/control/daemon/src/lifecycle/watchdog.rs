@@ -35,10 +35,14 @@ struct RuntimeProgress {
 /// The thread that feeds it cannot be started.
 pub(super) async fn feed() -> io::Result<Infallible> {
     let Some(timeout) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
-    let interval = timeout / CHECKS_PER_TIMEOUT;
+    watch_runtime(timeout / CHECKS_PER_TIMEOUT, || notify(&[NotifyState::Watchdog])).await
+}
+
+/// Calls `feed` on a thread of its own after each `interval` in which the runtime has made progress.
+async fn watch_runtime(interval: Duration, feed: impl Fn() + Send + 'static) -> io::Result<Infallible> {
     let progress = Arc::new(RuntimeProgress::default());
     let watched = Arc::downgrade(&progress);
-    thread::Builder::new().name("watchdog".to_owned()).spawn(move || feed_while_healthy(&watched, interval))?;
+    thread::Builder::new().name("watchdog".to_owned()).spawn(move || feed_while_healthy(&watched, interval, feed))?;
 
     let on_workers = progress.clone();
     #[expect(clippy::disallowed_methods, reason = "its handle aborts it")]
@@ -54,12 +58,12 @@ async fn report(has_run: &AtomicBool, interval: Duration) -> Infallible {
     }
 }
 
-fn feed_while_healthy(progress: &Weak<RuntimeProgress>, interval: Duration) {
+fn feed_while_healthy(progress: &Weak<RuntimeProgress>, interval: Duration, feed: impl Fn()) {
     loop {
         thread::sleep(interval);
         let Some(progress) = progress.upgrade() else { return };
         if is_healthy(&progress) {
-            notify(&[NotifyState::Watchdog]);
+            feed();
         }
     }
 }
@@ -100,5 +104,47 @@ fn set_timeout(timeout: Duration) {
 fn notify(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
         tracing::warn!(%error, "cannot reach systemd's watchdog");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::{self, Receiver};
+
+    use tokio::runtime::Builder;
+
+    use super::*;
+
+    const INTERVAL: Duration = Duration::from_millis(10);
+    const PATIENCE: Duration = Duration::from_secs(60);
+
+    /// Blocks the calling thread until the watchdog has gone unfed for two timeouts. False if that never happens.
+    fn starves(feeds: &Receiver<()>) -> bool {
+        (0..1_000).any(|_| feeds.recv_timeout(INTERVAL * CHECKS_PER_TIMEOUT * 2).is_err())
+    }
+
+    #[test]
+    fn watchdog_starves_while_the_workers_or_the_main_thread_hang() {
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_time().build().unwrap();
+        let (feed, feeds) = mpsc::sync_channel(1);
+        let wait_until_fed = async |feeds: Receiver<()>| {
+            let waiting = tokio::task::spawn_blocking(move || feeds.recv_timeout(PATIENCE).map(|()| feeds));
+            waiting.await.unwrap().expect("a runtime that makes progress feeds the watchdog")
+        };
+        let hang_each = async {
+            let feeds = wait_until_fed(feeds).await;
+            assert!(starves(&feeds), "the main thread hangs");
+
+            let feeds = wait_until_fed(feeds).await;
+            let hung_worker = runtime.spawn(async move { starves(&feeds).then_some(feeds) });
+            let feeds = hung_worker.await.unwrap().expect("the only worker hangs");
+            wait_until_fed(feeds).await;
+        };
+        runtime.block_on(async {
+            tokio::select! {
+                ended = watch_runtime(INTERVAL, move || feed.try_send(()).unwrap_or_default()) => panic!("{ended:?}"),
+                () = hang_each => {}
+            }
+        });
     }
 }
