@@ -25,6 +25,7 @@
 //!
 //! [`world::ProtocolSimWorld`] owns all state; each sibling module adds the behaviour of one part.
 
+mod crash_rescue;
 mod daemon;
 mod daemon_exit;
 mod events;

@@ -44,6 +44,7 @@ fn fixed_seeds_break_no_rule_and_converge() {
     assert!(total.regrouped > SEEDS / 10, "too few pairs changed their nodes: {total:?}");
     assert!(total.restarted > SEEDS / 40, "too few VMs were started elsewhere: {total:?}");
     assert!(total.kept_resumed > SEEDS / 10, "too few guests were kept across daemon restarts: {total:?}");
+    assert!(total.rescued > SEEDS / 10, "too few guests were rescued after crashes: {total:?}");
     let overridden = taken_back > 0 && released_lost > SEEDS / 20 && lost_frozen > SEEDS / 20 && fenced > SEEDS;
     let busy = migrations > SEEDS && aborted > SEEDS && handed_back > SEEDS / 10 && overridden && revived > SEEDS / 10;
     assert!(busy && shutdowns > SEEDS / 10, "too little happened: {total:?}");
@@ -224,6 +225,21 @@ fn detects_owner_running_without_lease() {
 #[test]
 fn detects_resume_of_stale_kept_guest() {
     assert_detected(&with_defect(OldGuestsGoOn), &["other memory or device state", "its memory went back"]);
+}
+
+#[test]
+fn detects_effects_of_a_guest_without_its_daemon() {
+    assert_detected(&with_defect(RescuedGuestActs), &["its memory went back", "sent a frame of"]);
+}
+
+#[test]
+fn detects_resume_of_stale_rescued_guest() {
+    assert_detected(&with_defect(StaleRescuedGuestResumes), &["other memory or device state", "its memory went back"]);
+}
+
+#[test]
+fn detects_ignored_rescued_guests() {
+    assert_detected(&with_defect(RescuedGuestsForgotten), &["although a complete copy of it survived"]);
 }
 
 #[test]

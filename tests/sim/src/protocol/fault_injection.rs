@@ -40,6 +40,8 @@ pub(super) struct SimFaultProfile {
     pub(super) protect: u64,
     /// Users put all VMs in lockstep, and do little but migrate them.
     pub(super) regroups: bool,
+    /// The guests of a daemon that is killed are rescued.
+    pub(super) rescues: bool,
     /// A migration step triggers faults on its nodes, when they matter most.
     pub(super) targeted: u64,
     faults: Vec<ProtocolFaultKind>,
@@ -48,7 +50,7 @@ pub(super) struct SimFaultProfile {
 /// The kinds of faults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum ProtocolFaultKind {
-    /// A daemon dies, and its QEMUs with it.
+    /// A daemon dies. Its guests die too, unless the run has rescuers.
     Crash,
     /// A daemon exits gracefully, as on host shutdown.
     Leave,
@@ -80,7 +82,10 @@ impl SimFaultProfile {
     /// Draws a profile. A defect that needs rare conditions gets them.
     pub(super) fn draw(rng: &mut SeededSimRng, seed: u64, control: Option<ProtocolNegativeControl>) -> Self {
         use ProtocolFaultKind::{BreakSession, Crash, CutLink};
-        use ProtocolNegativeControl::{GoesOnUndecided, LastUnawaited, NewOwnerHoldsNothing};
+        use ProtocolNegativeControl::{
+            GoesOnUndecided, LastUnawaited, NewOwnerHoldsNothing, RescuedGuestActs, RescuedGuestsForgotten,
+            StaleRescuedGuestResumes,
+        };
         let mut profile = Self::draw_any(rng);
         let regroups = [GoesOnUndecided, LastUnawaited, NewOwnerHoldsNothing];
         if control.map_or(seed % 7 == 3, |control| regroups.contains(&control)) {
@@ -104,6 +109,16 @@ impl SimFaultProfile {
             profile.targeted = 400;
             profile.faults = vec![Crash, BreakSession];
         }
+
+        let of_rescues = [RescuedGuestActs, StaleRescuedGuestResumes, RescuedGuestsForgotten];
+        if control.map_or(seed % 3 == 1, |control| of_rescues.contains(&control)) {
+            profile.rescues = true;
+            profile.faults.push(Crash);
+        }
+        // These defects must show with rescued guests, not with those of an orderly exit.
+        if control.is_some_and(|control| of_rescues.contains(&control)) {
+            profile.faults.retain(|kind| *kind != ProtocolFaultKind::Keep);
+        }
         profile
     }
 
@@ -122,6 +137,7 @@ impl SimFaultProfile {
             fail_hand_over: some(rng, 50),
             protect: rng.pick(&[0, 0, 0, 250]),
             regroups: false,
+            rescues: false,
             targeted: rng.pick(&[0, 150, 400]),
             faults: ProtocolFaultKind::value_variants().iter().copied().filter(|_| rng.chance(600)).collect(),
         }
@@ -197,7 +213,7 @@ impl ProtocolSimWorld {
         }
         match kind {
             ProtocolFaultKind::Crash => {
-                self.crash(node);
+                self.kill_daemon(node);
                 self.restart_later(node);
             }
             ProtocolFaultKind::Leave => self.request_shutdown(node, false),

@@ -93,6 +93,8 @@ pub(super) struct ProtocolSimQemu {
     pub(super) fence: SimNicFence,
     /// Its output waits, in lockstep.
     pub(super) hold: Option<SimHeldGuestOutput>,
+    /// The generation at which its rescuer would keep the guest.
+    pub(super) rescue_record: Option<Generation>,
 }
 
 impl ProtocolSimQemu {
@@ -117,6 +119,7 @@ impl ProtocolSimQemu {
             gate: None,
             fence,
             hold: None,
+            rescue_record: None,
         }
     }
 

@@ -21,8 +21,9 @@ pub(super) const KEEP_MS: Time = 200;
 fn can_resume(vm: &Vm, kept: Generation, node: NodeId) -> bool {
     let owned = matches!(vm.phase, VmOwnershipPhase::Running { owner } | VmOwnershipPhase::Migrating { from: owner, .. } if owner.node == node);
     let taken = vm.takeover.filter(|taken| taken.previous_owner.node == node);
+    let is_target = matches!(vm.phase, VmOwnershipPhase::SwitchedOver { to, .. } if to.node == node);
     match vm.generation.0.checked_sub(kept.0) {
-        Some(0) => owned,
+        Some(0) => owned || is_target,
         // Ownership passed to its next incarnation or to its secondary.
         Some(1) => owned || taken.is_some(),
         // The secondary took over without running it; then ownership passed to the owner's next incarnation.
@@ -77,7 +78,6 @@ impl ProtocolSimWorld {
     /// Saves a guest and retains its memory, at its core's request.
     pub(super) fn keep_guest(&mut self, process: SimDaemonId, vm: VmId, generation: Generation) {
         let fails = self.should_fail(self.profile.fail_hand_over);
-        let boot = self.nodes[process.node].boot;
         let Some(machine) = self.machine(process, vm) else { return };
         if machine.is_running() || machine.gate.is_some() {
             return self.violate(format!("{vm} is kept for the next daemon while running (rule 22)"));
@@ -86,14 +86,31 @@ impl ProtocolSimWorld {
             return self.notify(process, vm, VmEvent::KeepFailed("it is off, or the disk is full".into()));
         }
         let guest = machine.guest.clone();
-        self.nodes[process.node].kept.insert(vm, SimKeptGuest { generation, boot, guest });
+        self.store_kept_guest(process.node, vm, generation, guest);
         self.notify(process, vm, VmEvent::GuestKept);
+    }
+
+    pub(super) fn store_kept_guest(
+        &mut self,
+        node: usize,
+        vm: VmId,
+        generation: Generation,
+        guest: SimGuestMemoryImage,
+    ) {
+        let host = &mut self.nodes[node];
+        host.kept.insert(vm, SimKeptGuest { generation, boot: host.boot, guest });
+    }
+
+    /// True with a defect that keeps a guest whatever has happened to its VM.
+    pub(super) fn keeps_stale_guests(&self) -> bool {
+        use ProtocolNegativeControl::{OldGuestsGoOn, StaleRescuedGuestResumes};
+        matches!(self.settings.control, Some(OldGuestsGoOn | StaleRescuedGuestResumes))
     }
 
     /// At the start of an incarnation, drops the kept guests that it may not resume.
     pub(super) fn prune_kept_guests(&mut self, node: usize) {
+        let careless = self.keeps_stale_guests();
         let SimHost { id, state, applied, kept, .. } = &mut self.nodes[node];
-        let careless = self.settings.control == Some(ProtocolNegativeControl::OldGuestsGoOn);
         kept.retain(|vm, kept| {
             let seen = VmReplicatedState::from_state(state, *applied, *vm).vm;
             let at = seen.and_then(|seen| {
@@ -108,7 +125,8 @@ impl ProtocolSimWorld {
     pub(super) fn kept_generation(&self, node: usize, vm: VmId) -> Option<Generation> {
         let host = &self.nodes[node];
         let kept = host.kept.get(&vm).filter(|kept| kept.boot == host.boot)?;
-        Some(kept.generation).filter(|_| self.settings.control != Some(ProtocolNegativeControl::GuestsForgotten))
+        let forgets = [ProtocolNegativeControl::GuestsForgotten, ProtocolNegativeControl::RescuedGuestsForgotten];
+        Some(kept.generation).filter(|_| self.settings.control.is_none_or(|control| !forgets.contains(&control)))
     }
 
     /// Launches a machine from a kept guest.

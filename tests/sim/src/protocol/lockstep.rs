@@ -320,6 +320,7 @@ impl ProtocolSimWorld {
     /// It is committed that the secondary protects the guest.
     pub(super) fn on_protected(&mut self, process: SimDaemonId, vm: VmId, generation: Generation) {
         self.outcome.protected += 1;
+        self.advance_rescue_record(process, vm, generation);
         let Some(actor) = self.actor(process, vm) else { return };
         if let Some(machine) = &mut actor.machine {
             // Epochs registered with the fence earlier have too long a deadline.
@@ -334,6 +335,7 @@ impl ProtocolSimWorld {
     /// The end of the pair is committed. Output flows again once a confirmation unlocks the fence.
     pub(super) fn unpair(&mut self, process: SimDaemonId, vm: VmId, generation: Generation) {
         self.disconnect(process, vm, "the owner continues without a secondary");
+        self.advance_rescue_record(process, vm, generation);
         let Some(actor) = self.actor(process, vm) else { return };
         actor.lockstep = SimLockstepPairState::default();
         let Some(machine) = &mut actor.machine else { return };

@@ -1,7 +1,7 @@
 //! Coverage milestones of the protocol simulation.
 
 use clap::ValueEnum;
-use pollux_state::{ClusterState, Command, VmCommand, id::VmId};
+use pollux_state::{ClusterState, Command, VmCommand, id::VmId, vm::VmOwnershipPhase};
 
 use super::world::{ProtocolSimWorld, SimVmActor};
 
@@ -26,12 +26,19 @@ pub enum ProtocolSimMilestone {
     CalledOffWhileStanding,
     /// A secondary took over from a successor that had become the owner, and not said yet that the guest ran.
     TookOverFromSuccessor,
+    /// A guest that was rescued on its migration's target resumed there.
+    ResumedOnTarget,
 }
 
 impl ProtocolSimWorld {
     /// An entry of the log was applied to the state `before`.
     pub(super) fn note_milestones(&mut self, before: &ClusterState, command: &Command) {
-        use VmCommand::{RestartElsewhere, Switchover, TakeOver};
+        use VmCommand::{RestartElsewhere, ResumeKeptGuest, Switchover, TakeOver};
+        if let Command::Vm(ResumeKeptGuest { vm, .. }) = command
+            && before.vms.get(vm).is_some_and(|vm| matches!(vm.phase, VmOwnershipPhase::SwitchedOver { .. }))
+        {
+            self.outcome.milestones.reach(ProtocolSimMilestone::ResumedOnTarget);
+        }
         let Command::Vm(TakeOver { vm, .. } | RestartElsewhere { vm, .. } | Switchover { vm, .. }) = command else {
             return;
         };

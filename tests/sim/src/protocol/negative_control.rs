@@ -77,6 +77,12 @@ pub enum ProtocolNegativeControl {
     LastUnawaited,
     /// A successor that has become the owner does not hold the guest's output.
     NewOwnerHoldsNothing,
+    /// A guest's frames still pass after its daemon has crashed.
+    RescuedGuestActs,
+    /// A rescued guest is resumed regardless of what has happened to the VM since.
+    StaleRescuedGuestResumes,
+    /// A daemon ignores the guests that were rescued when its previous incarnation crashed.
+    RescuedGuestsForgotten,
 }
 
 impl ProtocolNegativeControl {

@@ -28,6 +28,8 @@ pub(super) struct SafetyOracle {
     pub(super) paused: BTreeMap<VmId, SimGuestMemoryImage>,
     /// Per VM the copy of the owner from whom its secondary took it over last.
     pub(super) kept: BTreeMap<VmId, SimGuestMemoryImage>,
+    /// Per VM, the guest as the rescuer of its owner saved it last.
+    pub(super) rescued: BTreeMap<VmId, SimGuestMemoryImage>,
     /// Boots that have run; never two under one claim.
     booted: BTreeSet<(VmId, u64)>,
     /// Generations under which a frame reached the client.
@@ -146,7 +148,8 @@ impl ProtocolSimWorld {
         if standby {
             let as_kept = returned && self.oracle.kept.get(&vm) == Some(&guest);
             let as_it_was = copy.as_ref().or(self.oracle.paused.get(&vm)) == Some(&guest);
-            let complete = loaded && guest.device == guest.digest() && (as_it_was || as_kept);
+            let as_rescued = self.oracle.rescued.get(&vm) == Some(&guest);
+            let complete = loaded && guest.device == guest.digest() && (as_it_was || as_kept || as_rescued);
             if !complete {
                 self.violate(format!("{vm} resumes on {node} with other memory or device state than it had (rule 17)"));
             }

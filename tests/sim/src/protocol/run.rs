@@ -90,6 +90,8 @@ pub struct ProtocolSimOutcome {
     pub restarted: u64,
     /// Kept guests resumed after a daemon restart.
     pub kept_resumed: u64,
+    /// Guests that were saved after a crash of their daemon.
+    pub rescued: u64,
     /// Graceful daemon shutdowns.
     pub shutdowns: u64,
     /// How often the last complete copy was given up, by permitted exception.
@@ -121,6 +123,7 @@ impl ProtocolSimOutcome {
         self.failed_takeovers += other.failed_takeovers;
         self.restarted += other.restarted;
         self.kept_resumed += other.kept_resumed;
+        self.rescued += other.rescued;
         self.shutdowns += other.shutdowns;
         for (exception, times) in &other.given_up {
             *self.given_up.entry(exception).or_default() += times;

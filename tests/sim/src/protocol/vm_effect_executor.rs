@@ -65,7 +65,7 @@ impl ProtocolSimWorld {
             }
             self.execute(process, vm, effect);
             if self.should_fail(self.profile.crash_between) {
-                self.crash(process.node);
+                self.kill_daemon(process.node);
                 self.restart_later(process.node);
             }
         }
@@ -87,7 +87,7 @@ impl ProtocolSimWorld {
         match effect {
             VmEffect::Launch { standby, generation } => {
                 // Drop the kept guest before another guest of this VM runs here.
-                if self.settings.control != Some(ProtocolNegativeControl::OldGuestsGoOn) {
+                if !self.keeps_stale_guests() {
                     self.nodes[process.node].kept.remove(&vm);
                 }
                 self.launch(process, vm, (!standby).then_some(generation.0));
@@ -153,6 +153,7 @@ impl ProtocolSimWorld {
                 self.schedule_machine(process, vm, (1, 12), ProtocolSimQemuEvent::CommittedToTakeOver { op, fails });
             }
             VmEffect::CommitToRun { op } => {
+                self.enable_rescue(process, vm);
                 let fails = self.should_fail(self.profile.fail_load);
                 if !fails {
                     self.record(process, vm, op, true);
@@ -265,9 +266,7 @@ impl ProtocolSimWorld {
     pub(super) fn on_machine_event(&mut self, process: SimDaemonId, vm: VmId, serial: u64, work: ProtocolSimQemuEvent) {
         let Some(machine) = self.machine(process, vm).filter(|machine| machine.serial == serial) else { return };
         let dead = !machine.alive();
-        if matches!(work, ProtocolSimQemuEvent::Launched | ProtocolSimQemuEvent::Ended)
-            && self.settings.control != Some(ProtocolNegativeControl::OldGuestsGoOn)
-        {
+        if matches!(work, ProtocolSimQemuEvent::Launched | ProtocolSimQemuEvent::Ended) && !self.keeps_stale_guests() {
             // The kept guest is now used up. After a failed launch it stays for a retry.
             self.nodes[process.node].kept.remove(&vm);
         }
@@ -278,6 +277,10 @@ impl ProtocolSimWorld {
         match work {
             ProtocolSimQemuEvent::Launched if !dead => {
                 machine.state = ProtocolSimQemuState::Paused;
+                if machine.standby && machine.loaded {
+                    // It has a kept guest.
+                    self.enable_rescue(process, vm);
+                }
                 self.notify(process, vm, VmEvent::MachineReady);
                 self.send_ready(process, vm);
             }
@@ -309,6 +312,8 @@ impl ProtocolSimWorld {
             ProtocolSimQemuEvent::Continue => {
                 if !dead {
                     machine.has_run = true;
+                    // Its disks are open, at the generation of the gate.
+                    machine.rescue_record = machine.gate.or(machine.rescue_record);
                     if machine.state == ProtocolSimQemuState::Paused {
                         machine.state = ProtocolSimQemuState::Running;
                     }
