@@ -540,6 +540,12 @@ impl Lab {
         if let Some(process) = state.node(number)?.process.filter(|process| process.is_alive()) {
             return Err(LabError::Running { node: node.to_owned(), pid: process.pid });
         }
+        // The last threads of a daemon that was just killed still hold its locks.
+        if let Some(process) = state.node(number)?.process
+            && !process.wait(Instant::now() + KILL_TIMEOUT)
+        {
+            return Err(LabError::Unkillable(vec![process.pid]));
+        }
         let process = self.run(&mut state, &host, number)?;
         Ok((host, process))
     }
