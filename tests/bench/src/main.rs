@@ -10,6 +10,7 @@ mod compared_migrators;
 mod comparison;
 mod cpu_load_generator;
 mod cpu_time;
+mod daemon_crash;
 mod daemon_footprint;
 mod device_overhead;
 mod disk_server;
@@ -80,6 +81,8 @@ enum BenchSubcommand {
     Restart(ha_restart::HaRestartBenchOptions),
     /// Repeatedly restarts the daemon of a VM's host, and measures the outage for its clients.
     RestartDaemon(restart_daemon::DaemonRestartBenchOptions),
+    /// Repeatedly kills the daemon of a host with one VM and with many, and measures the outage of its guests.
+    Crash(daemon_crash::DaemonCrashBenchOptions),
     /// Fails links and uplinks under a protected VM, and compares a rebuild with a storage migration.
     Healing(self_healing::HealingBenchOptions),
     /// Measures a cluster of 100 hosts, of which 95 are played, with thousands of VMs; compares its changes with etcd.
@@ -178,6 +181,9 @@ fn measure(bench: BenchSubcommand, workspace: &BenchWorkspace) -> Result<BenchRe
         }
         BenchSubcommand::RestartDaemon(options) => {
             BenchReport::plain(&restart_daemon::run(workspace, &options)?, restart_daemon::table)
+        }
+        BenchSubcommand::Crash(options) => {
+            BenchReport::plain(&daemon_crash::run(workspace, &options)?, restart_daemon::table)
         }
         BenchSubcommand::Healing(options) => {
             let rows = self_healing::run(&BenchTestbed::with_links(workspace, 2)?, &options)?;

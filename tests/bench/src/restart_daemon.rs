@@ -11,6 +11,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use pollux_bench::MedianAndRange;
+use pollux_lab::Lab;
 use serde::Serialize;
 
 use crate::{
@@ -47,26 +48,35 @@ pub(crate) fn run(workspace: &BenchWorkspace, options: &DaemonRestartBenchOption
     eprintln!("bench: bringing up three nodes");
     let mut workspace = workspace.clone();
     workspace.programs.pollux = service_wrapper(&workspace)?;
-    let testbed = BenchTestbed::set_up(&workspace)?;
+    measure_pauses(&BenchTestbed::set_up(&workspace)?, options.restarts, |lab, host| Ok(lab.stop(host)?))
+}
+
+/// Ends the daemon under a VM with `end_daemon` and starts the next, this many times: in turn on the leader and on a
+/// follower.
+pub(crate) fn measure_pauses(
+    testbed: &BenchTestbed,
+    restarts: u32,
+    end_daemon: impl Fn(&Lab, &str) -> Result<()>,
+) -> Result<Vec<DaemonRestartStat>> {
     let lab = &testbed.lab;
-    let vm = LockstepBenchVm::start(&testbed)?;
+    let vm = LockstepBenchVm::start(testbed)?;
     let boot = testbed.wait_booted()?.boot;
     // Both live through all restarts: a lost connection ends the run.
     let mut guest = testbed.connect(RESPONSE_TIMEOUT)?;
-    let mut probe = BlackoutProbeProcess::start(&testbed)?;
+    let mut probe = BlackoutProbeProcess::start(testbed)?;
 
     let mut leading = Vec::new();
     let mut following = Vec::new();
-    for restart in 1..=options.restarts {
+    for restart in 1..=restarts {
         let leads = restart % 2 == 1;
-        let leader = leader(&testbed)?;
-        let host = if leads { leader } else { follower(&testbed, &leader)? };
-        migrate_to(&testbed, &host)?;
+        let leader = leader(testbed)?;
+        let host = if leads { leader } else { follower(testbed, &leader)? };
+        migrate_to(testbed, &host)?;
         std::thread::sleep(SETTLE_TIME);
         probe.mark("before")?;
 
         let started = Instant::now();
-        lab.stop(&host)?;
+        end_daemon(lab, &host)?;
         let exit_ms = started.elapsed().as_millis();
         lab.start(&host)?;
 
@@ -80,8 +90,7 @@ pub(crate) fn run(workspace: &BenchWorkspace, options: &DaemonRestartBenchOption
         let role = if leads { "leads" } else { "follows" };
         let pause = report.longest_gap_ms;
         eprintln!(
-            "bench: {restart}/{} {host}, which {role}: {pause:.0} ms outage; exited after {exit_ms} ms",
-            options.restarts
+            "bench: {restart}/{restarts} {host}, which {role}: {pause:.0} ms outage; restarted after {exit_ms} ms"
         );
         if leads {
             leading.push(pause);
@@ -96,7 +105,7 @@ pub(crate) fn run(workspace: &BenchWorkspace, options: &DaemonRestartBenchOption
 }
 
 /// `None` if there are no pauses.
-fn summarize(metric: &'static str, pauses_ms: Vec<f64>) -> Option<DaemonRestartStat> {
+pub(crate) fn summarize(metric: &'static str, pauses_ms: Vec<f64>) -> Option<DaemonRestartStat> {
     let restarts = pauses_ms.len();
     let ms = MedianAndRange::from_samples(pauses_ms)?;
     Some(DaemonRestartStat { metric, restarts, ms })
@@ -111,12 +120,12 @@ fn service_wrapper(workspace: &BenchWorkspace) -> Result<PathBuf> {
     Ok(path)
 }
 
-fn leader(testbed: &BenchTestbed) -> Result<String> {
+pub(crate) fn leader(testbed: &BenchTestbed) -> Result<String> {
     let status = testbed.pollux(&["cluster", "status"])?;
     Ok(status["leader"].as_str().with_context(|| format!("there is no leader: {status}"))?.to_owned())
 }
 
-fn follower(testbed: &BenchTestbed, leader: &str) -> Result<String> {
+pub(crate) fn follower(testbed: &BenchTestbed, leader: &str) -> Result<String> {
     let other = testbed.nodes().into_iter().find(|node| node.name() != leader);
     Ok(other.context("there are three nodes")?.name().to_owned())
 }
