@@ -65,11 +65,13 @@ pub enum FaultKind {
     Clock,
     /// The kernel resets the host, as after a power cut.
     Reset,
+    /// The daemon alone is killed, and starts again at once.
+    Crash,
 }
 
 impl FaultKind {
     /// All kinds.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::Kill,
         Self::KillVm,
         Self::Pause,
@@ -82,6 +84,7 @@ impl FaultKind {
         Self::IoSlow,
         Self::Clock,
         Self::Reset,
+        Self::Crash,
     ];
 
     /// Its name, as users type it.
@@ -90,10 +93,11 @@ impl FaultKind {
         self.into()
     }
 
-    /// True if a permission must list it explicitly, because it also kills everything else on the host.
+    /// True if a permission must list it explicitly. A reset also kills everything else on the host. A crash is unknown
+    /// to older daemons and clients, which must be able to read the default permission.
     #[must_use]
     pub const fn is_opt_in(self) -> bool {
-        matches!(self, Self::Reset)
+        matches!(self, Self::Reset | Self::Crash)
     }
 
     /// True if it is a fault of disks: of a node's pools, or of its log.
@@ -107,8 +111,8 @@ impl FaultKind {
     pub const fn one_shot_ms_max(self) -> Option<u64> {
         match self {
             Self::KillVm => Some(10_000),
-            // A daemon saves its guests before it exits.
-            Self::Restart => Some(120_000),
+            // The guests are saved before the next daemon serves.
+            Self::Restart | Self::Crash => Some(120_000),
             // A host tests its memory before it boots.
             Self::Reset => Some(*FAULT_MS.end()),
             Self::Kill
@@ -139,6 +143,7 @@ impl FaultKind {
             Self::IoSlow => "slow at disk I/O",
             Self::Clock => "running with a wrong clock",
             Self::Reset => "rebooting",
+            Self::Crash => "recovering from a daemon crash",
         }
     }
 }

@@ -13,9 +13,10 @@
 use alloc::{format, string::String};
 
 use crate::{
-    AccessCommand, ApplySafetyChecks, BackupCommand, ClusterState, Command, ImageCommand, NotifyCommand, Refusal,
-    VolumeCommand,
+    AccessCommand, ApplySafetyChecks, BackupCommand, ChaosCommand, ClusterState, Command, ImageCommand, NotifyCommand,
+    Refusal, VolumeCommand,
     apply::{EventSubject, LogEntryApplier},
+    chaos::FaultKind,
     id::{Incarnation, NodeId},
     limits::{CPU_MAX_LEGACY, CPU_MAX_LEVEL_6, SECTOR_BYTES, VOLUME_BLOCK_BYTES},
     node::DrainSpec,
@@ -157,7 +158,7 @@ impl Command {
             Self::Access(command) => access_command_level(command),
             Self::Backup(command) => backup_command_level(command),
             Self::Notify(command) => notify_command_level(command),
-            Self::Chaos(_) => CHAOS_SINCE,
+            Self::Chaos(command) => chaos_command_level(command),
             Self::RecycleBin(_) => BACKUPS_SINCE,
             // An option that is newer than its command raises the level only if it is used. Older daemons would skip
             // it.
@@ -388,6 +389,15 @@ fn volume_command_level(command: &VolumeCommand) -> u32 {
 fn volume_size_level(size: u64) -> u32 {
     let ends_within_a_block = size.is_multiple_of(SECTOR_BYTES) && !size.is_multiple_of(VOLUME_BLOCK_BYTES);
     if ends_within_a_block { 4 } else { 0 }
+}
+
+fn chaos_command_level(command: &ChaosCommand) -> u32 {
+    let names_crash = match command {
+        ChaosCommand::AllowFaults { kinds, .. } => kinds.contains(&FaultKind::Crash),
+        ChaosCommand::BeginFault { kind, .. } => *kind == FaultKind::Crash,
+        ChaosCommand::EndFault { .. } | ChaosCommand::AbortFaults { .. } => false,
+    };
+    if names_crash { CRASH_RESCUE_SINCE } else { CHAOS_SINCE }
 }
 
 /// The cluster level that a command about users and sign-in needs.

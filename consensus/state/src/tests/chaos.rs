@@ -1,7 +1,10 @@
 //! Injected faults: permitted beforehand, and one at a time.
 
 use super::*;
-use crate::chaos::{CLOCK_SKEW_MS, FaultRefusal};
+use crate::{
+    chaos::{CLOCK_SKEW_MS, FaultRefusal},
+    feature_level::{CHAOS_SINCE, CRASH_RESCUE_SINCE},
+};
 
 /// Three nodes, of which n1 and n2 may be killed or cut off, `count` times in all; with the permission.
 fn permitted(count: u32) -> (ClusterStateFixture, OpId) {
@@ -25,6 +28,13 @@ fn refused(cluster: &mut ClusterStateFixture, by: NodeId, command: impl Into<Com
     let refusal = cluster.refuse(by, command);
     let Refusal::Fault(why) = refusal else { panic!("refused, but for another reason: {refusal}") };
     why
+}
+
+#[test]
+fn crash_fault_waits_for_its_level() {
+    let levels = |kind| [allow_faults(&[N1], &[kind], 1).level(), begin_fault(op_id(1), kind).level()];
+    assert_eq!(levels(FaultKind::Crash), [CRASH_RESCUE_SINCE; 2]);
+    assert_eq!(levels(FaultKind::Kill), [CHAOS_SINCE; 2]);
 }
 
 #[test]

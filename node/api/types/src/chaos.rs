@@ -32,6 +32,8 @@ pub enum FaultKind {
     Clock,
     /// The kernel resets the host, as after a power cut. This stops everything on it, not only Pollux.
     Reset,
+    /// The daemon alone is killed, and starts again at once. Its guests are rescued.
+    Crash,
 }
 
 /// Direction of the affected traffic.

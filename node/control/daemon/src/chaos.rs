@@ -50,7 +50,6 @@ impl Chaos for ChaosService {
         let state = self.cluster.current_state().await;
         let nodes = permitted_nodes(&state, &request)?;
         let kinds: BTreeSet<chaos::FaultKind> = match &*request.faults {
-            // A host reset also kills everything else on the host, so a permission must name it (`is_opt_in`).
             [] => chaos::FaultKind::ALL.into_iter().filter(|kind| !kind.is_opt_in()).collect(),
             faults => faults.iter().copied().map(kind_from_api).collect(),
         };
@@ -194,6 +193,7 @@ fn kind_from_api(value: FaultKind) -> chaos::FaultKind {
         FaultKind::IoSlow => chaos::FaultKind::IoSlow,
         FaultKind::Clock => chaos::FaultKind::Clock,
         FaultKind::Reset => chaos::FaultKind::Reset,
+        FaultKind::Crash => chaos::FaultKind::Crash,
     }
 }
 
@@ -211,5 +211,6 @@ fn kind_to_api(value: chaos::FaultKind) -> FaultKind {
         chaos::FaultKind::IoSlow => FaultKind::IoSlow,
         chaos::FaultKind::Clock => FaultKind::Clock,
         chaos::FaultKind::Reset => FaultKind::Reset,
+        chaos::FaultKind::Crash => FaultKind::Crash,
     }
 }

@@ -138,7 +138,9 @@ fn reset_needs_explicit_permission_and_configuration() {
     let cluster = TestCluster::new(3);
     cluster.run("chaos allow 1h --operator ada").success();
     let chaos = cluster.block_on(cluster.client("n1").chaos()).unwrap();
-    assert!(!chaos.permission.unwrap().faults.contains(&FaultKind::Reset), "nobody has named it");
+    let allowed = chaos.permission.unwrap().faults;
+    assert!(!allowed.contains(&FaultKind::Reset), "nobody has named it");
+    assert!(!allowed.contains(&FaultKind::Crash), "older clients could not read it");
     cluster.run("chaos abort").success();
     cluster.run("chaos allow 1h --operator ada --faults reset").success();
     cluster.run("chaos inject n2 reset").failed(4, &["cannot reset the host of n2", "has no reset trigger configured"]);
@@ -169,6 +171,21 @@ fn daemon_recovers_from_injected_pause_restart_and_kill() {
     let _again = DaemonProcess::start(&cluster, "w3");
     // The end time is stored in whole milliseconds.
     assert!(asked.elapsed() + Duration::from_millis(5) >= away, "it came back too early: {:?}", asked.elapsed());
+    wait_for_recovery(&cluster);
+}
+
+#[test]
+fn daemon_recovers_from_an_injected_crash() {
+    let cluster = TestCluster::new(2);
+    cluster.join("w3", &["--witness"]);
+    let witness = DaemonProcess::start(&cluster, "w3");
+    cluster.wait_healthy();
+    cluster.run("chaos allow 1h --operator ada --faults crash").success();
+    cluster.run("chaos inject w3 crash").failed(4, &["nothing would restart the daemon of w3"]);
+
+    inject(&cluster, &fault("w3", FaultKind::Crash, 1_000)).unwrap();
+    witness.wait_exit();
+    let _again = DaemonProcess::start(&cluster, "w3");
     wait_for_recovery(&cluster);
 }
 

@@ -23,7 +23,7 @@ use pollux_state::{
 
 use super::{
     fault_injector::{ClusterSimFaultInjector, SHUTDOWN_TIMEOUT},
-    fault_kinds::SimFault,
+    fault_kinds::{RESTART_DELAY, SimFault},
     leader_task_adapter::migrate_command,
     migrating_user::{SimMigratingUser, VMS},
     node_join_remove::SimMembershipOperator,
@@ -246,6 +246,7 @@ fn resolve_fault(
         FaultKind::Reset => return Ok((SimFault::PowerLoss(node), BOOT_TIME)),
         FaultKind::Pause => SimFault::Freeze(node),
         FaultKind::Restart => SimFault::Restart(node),
+        FaultKind::Crash => return Ok((SimFault::Crash(node), RESTART_DELAY)),
         FaultKind::Cut => SimFault::Isolate(node),
         FaultKind::Slow => SimFault::SlowNode(node),
         FaultKind::Lose => SimFault::PacketLoss(node),

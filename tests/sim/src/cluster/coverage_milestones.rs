@@ -31,6 +31,8 @@ pub enum ClusterSimMilestone {
     LevelRoseInLockstep,
     /// A kept guest resumed after a daemon restart.
     LeftGuestWentOn,
+    /// A guest was saved after a crash of its daemon.
+    GuestWasRescued,
     /// A guest survived a single disruption of its host, elsewhere or in a new daemon.
     OutlivedOneTrouble,
     /// The replica on a lockstep secondary fell behind.

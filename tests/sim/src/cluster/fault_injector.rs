@@ -116,6 +116,11 @@ impl ClusterSimFaultInjector {
                 self.crash(node, false, world);
                 ClusterSimFaultKind::Crash
             }
+            SimFault::Crash(node) => {
+                world.hosts[node].rescue_guests();
+                self.crash(node, false, world);
+                ClusterSimFaultKind::Crash
+            }
             SimFault::PowerLoss(node) => {
                 self.crash(node, true, world);
                 ClusterSimFaultKind::PowerLoss
@@ -189,7 +194,11 @@ impl ClusterSimFaultInjector {
 
     fn end(&mut self, ActiveSimFault { fault, disruption, .. }: &ActiveSimFault, world: &mut SimCluster<'_>) {
         match *fault {
-            SimFault::Kill(node) | SimFault::PowerLoss(node) | SimFault::Die(node) | SimFault::Restart(node) => {
+            SimFault::Kill(node)
+            | SimFault::Crash(node)
+            | SimFault::PowerLoss(node)
+            | SimFault::Die(node)
+            | SimFault::Restart(node) => {
                 let host = &world.hosts[node];
                 host.dead.store(false, Ordering::Relaxed);
                 // A daemon that has not ended by now is killed: it writes nothing any more.

@@ -1,10 +1,15 @@
 //! Node and link faults. [`super::fault_injector`] injects them.
 
+use std::time::Duration;
+
 use clap::ValueEnum;
 use pollux_raft::InjectedRaftLogFault;
 use pollux_state::id::VmId;
 
 use super::disruption_history::SimDisruptionKind;
+
+/// Time after which systemd starts the next daemon.
+pub(super) const RESTART_DELAY: Duration = Duration::from_millis(250);
 
 /// The kinds of faults, as they are counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -46,8 +51,10 @@ pub enum ClusterSimFaultKind {
 /// A fault and its targets. Nodes are identified by their index in the host list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SimFault {
-    /// The daemon dies, and starts again at the end.
+    /// The daemon dies with its guests, and starts again at the end.
     Kill(usize),
+    /// The same, but its guests are rescued.
+    Crash(usize),
     /// The host loses power until the fault ends.
     PowerLoss(usize),
     /// The host loses power for the rest of the safety phase, or permanently.
@@ -99,7 +106,11 @@ impl SimFault {
 
     /// The node whose daemon it ends.
     fn stopped_daemon(self) -> Option<usize> {
-        if let Self::Kill(a) | Self::PowerLoss(a) | Self::Die(a) | Self::Restart(a) = self { Some(a) } else { None }
+        if let Self::Kill(a) | Self::Crash(a) | Self::PowerLoss(a) | Self::Die(a) | Self::Restart(a) = self {
+            Some(a)
+        } else {
+            None
+        }
     }
 
     /// The links that it is done to: between two nodes, or between one and all others.
@@ -108,6 +119,7 @@ impl SimFault {
             Self::Cut(a, b) | Self::CutOneWay(a, b) | Self::Hold(a, b) | Self::SlowLink(a, b) => Some((a, Some(b))),
             Self::Isolate(a) | Self::SlowNode(a) | Self::PacketLoss(a) | Self::Freeze(a) => Some((a, None)),
             Self::Kill(_)
+            | Self::Crash(_)
             | Self::PowerLoss(_)
             | Self::Die(_)
             | Self::Restart(_)
@@ -119,13 +131,18 @@ impl SimFault {
     }
 
     pub(super) fn is_crash(self) -> bool {
-        matches!(self, Self::Kill(_) | Self::PowerLoss(_) | Self::Die(_))
+        matches!(self, Self::Kill(_) | Self::Crash(_) | Self::PowerLoss(_) | Self::Die(_))
     }
 
     /// The nodes that it is done to.
     pub(super) fn victims(self) -> Vec<usize> {
         match self {
-            Self::Kill(a) | Self::PowerLoss(a) | Self::Die(a) | Self::Restart(a) | Self::KillVm(_, a) => vec![a],
+            Self::Kill(a)
+            | Self::Crash(a)
+            | Self::PowerLoss(a)
+            | Self::Die(a)
+            | Self::Restart(a)
+            | Self::KillVm(_, a) => vec![a],
             Self::Isolate(a) | Self::SlowNode(a) | Self::PacketLoss(a) | Self::Freeze(a) => vec![a],
             Self::LogDisk(a, _) | Self::PoolDisk(a, _) | Self::Clock(a, _) => vec![a],
             Self::Cut(a, b) | Self::CutOneWay(a, b) | Self::Hold(a, b) | Self::SlowLink(a, b) => vec![a, b],
@@ -136,7 +153,7 @@ impl SimFault {
     /// node is the leader.
     pub(super) fn disruption(self, leads: impl FnOnce(usize) -> bool) -> Option<SimDisruptionKind> {
         Some(match self {
-            Self::Kill(node) | Self::PowerLoss(node) | Self::Die(node) => {
+            Self::Kill(node) | Self::Crash(node) | Self::PowerLoss(node) | Self::Die(node) => {
                 SimDisruptionKind::Crash { was_leader: leads(node) }
             }
             Self::Restart(_) => SimDisruptionKind::Restart,

@@ -185,6 +185,14 @@ impl SimHost {
         daemon.as_ref().and_then(|daemon| daemon.incarnation.as_ref()).is_some_and(|running| running.machines.kill(vm))
     }
 
+    /// Saves the guests of a daemon that is about to crash.
+    pub(super) fn rescue_guests(&self) {
+        let daemon = self.lock_daemon();
+        if let Some(running) = daemon.as_ref().and_then(|daemon| daemon.incarnation.as_ref()) {
+            running.machines.rescue_all();
+        }
+    }
+
     /// Asks the daemon, if any, to exit gracefully.
     pub(super) fn signal_shutdown(&self) {
         self.lock_daemon().iter().for_each(|daemon| daemon.shutdown.cancel());

@@ -88,6 +88,17 @@ impl SimQemuLauncher {
         runs.is_some()
     }
 
+    /// Keeps each guest that has a rescue record, in whatever state it is (safety rule 37).
+    pub(super) fn rescue_all(&self) {
+        let machines: Vec<Arc<SimQemu>> = self.latest.lock().values().filter_map(Weak::upgrade).collect();
+        for machine in machines.iter().filter(|machine| !machine.exited.is_cancelled()) {
+            let Some(generation) = *machine.rescue_record.lock() else { continue };
+            let state = machine.program.lock().save();
+            machine.store_kept_guest(generation, state);
+            self.host.recorder.reach(ClusterSimMilestone::GuestWasRescued);
+        }
+    }
+
     /// Creates a machine, reusing its predecessor's memory if given.
     async fn create(
         &self,
@@ -106,6 +117,7 @@ impl SimQemuLauncher {
         let memory = reused.or_else(|| kept.as_ref().map(|kept| kept.memory.clone()));
         let memory = memory.unwrap_or_else(|| Arc::new(SimMemory::new(recorder.clone())));
         let mut program = SimGuestProgram::new(memory.clone(), boot, SeededSimRng::new(rng.bits()));
+        let rescue_record = Mutex::new(kept.as_ref().map(|kept| kept.generation));
         if let Some(kept) = kept {
             program.load(&kept.state).map_err(|reason| recorder.refuse(format!("kept guest: {reason}")))?;
             self.host.kept.lock().remove(&order.vm);
@@ -127,6 +139,7 @@ impl SimQemuLauncher {
             run_control: SimGuestRunControl::default(),
             readers: Mutex::default(),
             traces: Mutex::default(),
+            rescue_record,
             launcher: self.clone(),
             secondaries: AtomicU64::new(0),
             last_released: AtomicU64::new(0),
@@ -181,6 +194,8 @@ struct SimQemu {
     run_control: SimGuestRunControl,
     readers: Mutex<DirtyPageReaders>,
     traces: Mutex<FormerPairDirtyPages>,
+    /// The generation at which its rescuer would keep the guest.
+    rescue_record: Mutex<Option<Generation>>,
     /// Creates its replacement.
     launcher: SimQemuLauncher,
     /// Number of secondaries that the guest has had, and the last of them for which its output is no longer held.
@@ -225,6 +240,12 @@ impl SimQemu {
         self.recorder.random_failure(self.vm, self.me.node, &mut self.rng.lock(), FAILING_PERMILLE)
     }
 
+    fn store_kept_guest(&self, generation: Generation, state: Bytes) {
+        self.recorder.retained.remove(self.me.node, self.vm);
+        *self.traces.lock() = FormerPairDirtyPages::default();
+        self.host.kept.lock().insert(self.vm, SimKeptGuest { generation, memory: self.memory.clone(), state });
+    }
+
     /// Its process is gone.
     fn die(&self) {
         self.run_control.forbid();
@@ -247,6 +268,7 @@ impl Guest for SimQemu {
                 .unwrap_or_else(|| Err(replication_capture::exited_error()))
                 .map_err(GuestResumeError::StillPaused)?;
         }
+        *self.rescue_record.lock() = Some(generation);
         let opened = self.nic.lock().open(generation);
         if let Err(refused) = opened {
             return not_resumed(refused.to_string());
@@ -288,6 +310,7 @@ impl Guest for SimQemu {
         time: Duration,
         keep: Option<VmEffectTicket>,
     ) -> Result<(), ReplicatedGuestError> {
+        self.rescue_record.lock().iter_mut().for_each(|recorded| *recorded = generation);
         let keep = keep.map(|ticket| ticket.0);
         self.nic.lock().advance(generation, time, keep).map_err(|refused| ReplicatedGuestError(refused.to_string()))
     }
@@ -330,15 +353,18 @@ impl Guest for SimQemu {
         loaded.map_err(|reason| self.recorder.refuse(reason))
     }
 
+    fn enable_rescue(&self, generation: Generation) -> Result<(), ReplicatedGuestError> {
+        *self.rescue_record.lock() = Some(generation);
+        Ok(())
+    }
+
     async fn keep(&self, generation: Generation) -> Result<(), ReplicatedGuestError> {
         self.delay(COMMAND_MS).await;
         if self.should_fail() {
             return Err(ReplicatedGuestError("its state cannot be written".into()));
         }
         let state = self.save().await?;
-        self.recorder.retained.remove(self.me.node, self.vm);
-        *self.traces.lock() = FormerPairDirtyPages::default();
-        self.host.kept.lock().insert(self.vm, SimKeptGuest { generation, memory: self.memory.clone(), state });
+        self.store_kept_guest(generation, state);
         Ok(())
     }
 

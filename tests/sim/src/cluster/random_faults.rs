@@ -8,7 +8,7 @@ use pollux_state::{feature_level::LEVEL, id::VmId, vm::Protection};
 use super::{
     ClusterSimNegativeControl,
     fault_injector::{ClusterSimFaultInjector, SHUTDOWN_TIMEOUT},
-    fault_kinds::SimFault,
+    fault_kinds::{RESTART_DELAY, SimFault},
     world::SimCluster,
 };
 use crate::SeededSimRng;
@@ -87,11 +87,13 @@ impl ClusterSimFaultPicker {
         let long = self.rng.duration(LONG_DURATION_MS);
         let short = self.rng.duration(DURATION_MS);
         match self.rng.below(100) {
-            0..3 => (SimFault::Kill(a), short),
+            0..2 => (SimFault::Kill(a), short),
+            2 => (SimFault::Crash(a), short),
             3..7 => (SimFault::Kill(a), long),
             7..14 => (SimFault::PowerLoss(a), short),
             14..20 => (SimFault::PowerLoss(a), long),
-            20..28 => (SimFault::Restart(a), SHUTDOWN_TIMEOUT),
+            20..25 => (SimFault::Restart(a), SHUTDOWN_TIMEOUT),
+            25..28 => (SimFault::Crash(a), RESTART_DELAY),
             28..36 if !faults.any(|fault| matches!(fault, SimFault::Die(_))) => (SimFault::Die(a), Duration::MAX),
             28..46 => (SimFault::Cut(a, b), short),
             46..58 => (SimFault::CutOneWay(a, b), short),

@@ -64,6 +64,7 @@ impl ChaosFaultInjector for FaultInjectionApiClient<'_> {
             Fault::Kill { .. }
             | Fault::Pause { with_guests: true, .. }
             | Fault::Restart { .. }
+            | Fault::Crash { .. }
             | Fault::Unplug { .. }
             | Fault::UplinkBlip { .. }
             | Fault::PoolBroken { .. }
@@ -102,6 +103,7 @@ impl FaultInjectionApiClient<'_> {
             | Fault::KillVm { .. }
             | Fault::Internal { .. }
             | Fault::Restart { .. }
+            | Fault::Crash { .. }
             | Fault::Unplug { .. }
             | Fault::UplinkBlip { .. }
             | Fault::PoolBroken { .. }
@@ -140,6 +142,7 @@ fn to_request(fault: &Fault, vms: &[Vm]) -> Option<InjectFault> {
         }
         Fault::Pause { with_guests: true, .. }
         | Fault::Restart { .. }
+        | Fault::Crash { .. }
         | Fault::Unplug { .. }
         | Fault::UplinkBlip { .. }
         | Fault::PoolBroken { .. }
@@ -180,6 +183,7 @@ pub const fn to_api_kind(kind: chaos::FaultKind) -> FaultKind {
         chaos::FaultKind::IoSlow => FaultKind::IoSlow,
         chaos::FaultKind::Clock => FaultKind::Clock,
         chaos::FaultKind::Reset => FaultKind::Reset,
+        chaos::FaultKind::Crash => FaultKind::Crash,
     }
 }
 

@@ -121,8 +121,8 @@ impl ChaosFaultInjector for LabInjector<'_> {
             }
             Fault::Cut { cable, .. } => Ok(lab.cut(cable).map(drop)?),
             Fault::KillVm { guest, copy } => self.kill_qemu(GUESTS[guest].name, copy),
-            // The restart happens when the fault is ended.
-            Fault::Restart { .. } => Ok(()),
+            // These happen when the fault is ended.
+            Fault::Restart { .. } | Fault::Crash { .. } => Ok(()),
             Fault::Internal { kind, .. } => Err(FaultInjectionError::NeedsDaemon(kind)),
         }
     }
@@ -151,6 +151,10 @@ impl ChaosFaultInjector for LabInjector<'_> {
             }
             Fault::KillVm { .. } | Fault::Internal { .. } | Fault::PoolLost { .. } | Fault::Dead { .. } => Ok(()),
             Fault::Restart { node: number } => lab.restart(&node(number)),
+            Fault::Crash { node: number } => {
+                lab.crash(&node(number))?;
+                lab.start(&node(number))
+            }
         };
         match ended {
             // The wait for recovery covers a slow daemon.

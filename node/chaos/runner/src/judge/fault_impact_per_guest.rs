@@ -197,6 +197,7 @@ mod tests {
         let freeze = Fault::Pause { node: 1, with_guests: true, duration: DURATION };
         assert_eq!(boots(freeze, |_| ()), [false, true, false]);
         assert_eq!(boots(Fault::Restart { node: 1 }, |_| ()), [false; 3]);
+        assert_eq!(boots(Fault::Crash { node: 2 }, |_| ()), [false; 3]);
     }
 
     #[test]

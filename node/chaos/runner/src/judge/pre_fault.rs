@@ -72,8 +72,9 @@ impl PreFaultGuestState {
             // The fault was done to the VM itself.
             FaultKind::KillVm => is_hit,
             FaultKind::Pause | FaultKind::Cut => was_there && is_started_elsewhere,
-            // A daemon that restarts leaves its guests to the next one.
+            // A daemon that restarts or crashes leaves its guests to the next one.
             FaultKind::Restart
+            | FaultKind::Crash
             | FaultKind::Slow
             | FaultKind::Lose
             | FaultKind::Full

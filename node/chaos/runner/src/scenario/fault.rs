@@ -58,6 +58,11 @@ pub enum Fault {
         /// The number of the daemon's node, from 1.
         node: u8,
     },
+    /// A node's daemon alone is killed, and started again at once.
+    Crash {
+        /// The number of the daemon's node, from 1.
+        node: u8,
+    },
     /// A host's cable is unplugged for a while.
     Unplug {
         /// The host's number, from 1.
@@ -125,6 +130,7 @@ impl Fault {
             Self::KillVm { .. } => FaultKind::KillVm,
             Self::Internal { kind, .. } => *kind,
             Self::Restart { .. } => FaultKind::Restart,
+            Self::Crash { .. } => FaultKind::Crash,
             Self::Unplug { .. } | Self::UplinkBlip { .. } => SiteFault::Link.nearest_kind(),
             Self::PoolLost { .. } | Self::PoolBroken { .. } => SiteFault::PoolLost.nearest_kind(),
             Self::Rack { .. } | Self::Dead { .. } | Self::Ups { .. } => SiteFault::Dead.nearest_kind(),
@@ -152,7 +158,8 @@ impl Fault {
             | Self::Cut { .. }
             | Self::KillVm { .. }
             | Self::Internal { .. }
-            | Self::Restart { .. } => self.nearest_kind().name(),
+            | Self::Restart { .. }
+            | Self::Crash { .. } => self.nearest_kind().name(),
         }
     }
 
@@ -169,7 +176,11 @@ impl Fault {
             | Self::PoolBroken { duration, .. }
             | Self::Internal { duration, .. } => *duration,
             Self::UplinkBlip { .. } => BLIP_DURATION,
-            Self::KillVm { .. } | Self::Restart { .. } | Self::PoolLost { .. } | Self::Dead { .. } => Duration::ZERO,
+            Self::KillVm { .. }
+            | Self::Restart { .. }
+            | Self::Crash { .. }
+            | Self::PoolLost { .. }
+            | Self::Dead { .. } => Duration::ZERO,
         }
     }
 
@@ -207,6 +218,7 @@ impl Fault {
             Self::Ups { duration, .. } => Self::Ups { first: number, duration },
             Self::Internal { kind, of_log, duration, .. } => Self::Internal { node: number, kind, of_log, duration },
             Self::Restart { .. } => Self::Restart { node: number },
+            Self::Crash { .. } => Self::Crash { node: number },
         }
     }
 
@@ -226,6 +238,7 @@ impl Fault {
             Self::KillVm { guest, copy: false } => format!("{kind} {}", GUESTS[*guest].name),
             Self::KillVm { guest, copy: true } => format!("{kind} second:{}", GUESTS[*guest].name),
             Self::Restart { node: of }
+            | Self::Crash { node: of }
             | Self::UplinkBlip { node: of }
             | Self::PoolLost { node: of }
             | Self::Dead { node: of } => {
@@ -252,6 +265,7 @@ impl Fault {
             Self::Kill { node, .. }
             | Self::Pause { node, .. }
             | Self::Restart { node }
+            | Self::Crash { node }
             | Self::Unplug { node, .. }
             | Self::UplinkBlip { node }
             | Self::PoolBroken { node, .. }

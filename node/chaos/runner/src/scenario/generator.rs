@@ -73,7 +73,7 @@ impl<R: Rng> FaultRoundGenerator<R> {
 
     fn fault(&mut self) -> Fault {
         let node = self.random.gen_range(1..=self.nodes);
-        match self.random.gen_range(0..6 + INTERNAL_FAULTS.len()) {
+        match self.random.gen_range(0..7 + INTERNAL_FAULTS.len()) {
             0 => Fault::Kill { node, duration: self.seconds(DEAD_S_MAX) },
             1 => Fault::Pause { node, with_guests: self.random.gen_bool(0.5), duration: self.seconds(PAUSE_S_MAX) },
             2 | 3 => Fault::Cut { cable: self.cable(node), duration: self.seconds(CUT_S_MAX) },
@@ -83,8 +83,9 @@ impl<R: Rng> FaultRoundGenerator<R> {
                 Fault::KillVm { guest, copy }
             }
             5 => Fault::Restart { node },
+            6 => Fault::Crash { node },
             internal => {
-                let kind = INTERNAL_FAULTS[internal - 6];
+                let kind = INTERNAL_FAULTS[internal - 7];
                 let of_log = kind.is_storage_fault() && self.random.gen_ratio(1, 3);
                 Fault::Internal { node, kind, of_log, duration: self.seconds(INTERNAL_S_MAX) }
             }

@@ -59,6 +59,7 @@ pub fn fault(number: u32, entry: &ScenarioFaultEntry, inventory: &ClusterInvento
         FaultKind::Pause => Fault::Pause { node: node(&victim)?, with_guests: entry.with_vms, duration },
         FaultKind::Cut => Fault::Cut { cable: cable(&victim)?, duration },
         FaultKind::Restart => Fault::Restart { node: node(&victim)? },
+        FaultKind::Crash => Fault::Crash { node: node(&victim)? },
         FaultKind::KillVm => {
             let vm = target.vm().ok_or(FaultTargetError::NotAVm)?;
             let guest = inventory.guests.iter().position(|guest| vm == guest.name);

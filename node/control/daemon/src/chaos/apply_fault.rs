@@ -70,7 +70,7 @@ pub(crate) async fn check_injectable(service: &ChaosService, order: &InjectFault
         return rejected(format!("{name} has no pools"), hint);
     }
     // These faults end the daemon. Unless systemd or the caller starts the next one, the node would stay down for good.
-    let exits = matches!(order.kind, FaultKind::Kill | FaultKind::Restart);
+    let exits = matches!(order.kind, FaultKind::Kill | FaultKind::Restart | FaultKind::Crash);
     if exits && !order.restarted_by_caller && systemd_restart_query::auto_restart_unit().await.is_none() {
         let message = format!("nothing would restart the daemon of {name}: it is not a service that systemd restarts");
         let hint = "nothing was done; run it as the package's `pollux.service`, which has `Restart=on-failure`";
@@ -119,6 +119,7 @@ pub(super) async fn begin(
             tokio::task::spawn_blocking(move || daemon_process_faults::pause(left)).await.map_err(io::Error::from)??
         }
         FaultKind::Restart => daemon_process_faults::restart().await?,
+        FaultKind::Crash => daemon_process_faults::kill()?,
         FaultKind::Cut => inject_network_fault(service, order, LinkFaultKind::Cut, until),
         FaultKind::Slow => inject_network_fault(service, order, LinkFaultKind::Slow(delay), until),
         FaultKind::Lose => inject_network_fault(service, order, LinkFaultKind::Lose(order.loss_percent), until),

@@ -41,7 +41,7 @@ fn impact(request: &InjectFault) -> Option<NodeFaultImpact> {
         FaultKind::IoSlow if hits_pools && request.delay_ms > TOLERATED_DELAY_MS => Some(NodeFaultImpact::NoStorage),
         // These are too mild, or hit only the log.
         FaultKind::Lose | FaultKind::Slow | FaultKind::Full | FaultKind::IoError | FaultKind::IoSlow => None,
-        FaultKind::KillVm | FaultKind::Restart | FaultKind::Clock => None,
+        FaultKind::KillVm | FaultKind::Restart | FaultKind::Crash | FaultKind::Clock => None,
     }
 }
 

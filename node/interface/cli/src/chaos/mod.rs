@@ -88,7 +88,7 @@ pub(crate) struct ChaosInjectArgs {
     /// The kind of failure to inject.
     #[arg(value_enum, value_name = "FAULT")]
     fault: FaultKindArg,
-    /// Duration, from 1s to 10m. `kill-vm`, `restart` and `reset` are instantaneous.
+    /// Duration, from 1s to 10m. `kill-vm`, `restart`, `crash` and `reset` are instantaneous.
     #[arg(long = "for", value_name = "TIME", default_value = "1m", value_parser = humantime::parse_duration)]
     time: Duration,
     /// Accept a problem by naming each VM in it or, if it has no VMs, a word of its message; repeatable.
@@ -126,6 +126,8 @@ pub(crate) enum FaultKindArg {
     Clock,
     /// The host reboots immediately, as after a power cut. Must be allowed explicitly.
     Reset,
+    /// The daemon alone is killed, and starts again at once. Must be allowed explicitly.
+    Crash,
 }
 
 impl From<FaultKindArg> for FaultKind {
@@ -143,6 +145,7 @@ impl From<FaultKindArg> for FaultKind {
             FaultKindArg::IoSlow => Self::IoSlow,
             FaultKindArg::Clock => Self::Clock,
             FaultKindArg::Reset => Self::Reset,
+            FaultKindArg::Crash => Self::Crash,
         }
     }
 }

@@ -101,7 +101,7 @@ fn an_error_says_what_where_and_what_to_do() {
         (
             "[[fault]]\non = \"n1\"",
             "line 1: a fault is missing `do`; specify kill, kill-vm, pause, restart, cut, slow, lose, full, io-error, \
-             io-slow, clock, reset",
+             io-slow, clock, reset, crash",
         ),
         ("[[fault]]\ndo = \"kil\"", "line 2: `do = \"kil\"` is invalid; use one of kill, kill-vm, pause, "),
         ("[[fault]]\ndo = \"kill\"\nfro = \"2s\"", "line 3: unknown key `fro` in a fault"),
@@ -272,7 +272,7 @@ fn random_faults_cover_every_target_kind() {
 #[test]
 fn lab_draws_every_kind_in_each_cycle() {
     let kinds =
-        |mut faults_rng: FaultRandomizer| (0..14).map(|_| faults_rng.fault().fault.name()).collect::<BTreeSet<_>>();
+        |mut faults_rng: FaultRandomizer| (0..15).map(|_| faults_rng.fault().fault.name()).collect::<BTreeSet<_>>();
     let all = FaultKind::ALL.into_iter().filter(|kind| *kind != FaultKind::Reset).map(FaultKind::name);
     assert_eq!(kinds(randomizer(1).with_all_kinds()), all.collect());
     assert_eq!(kinds(randomizer(1)), ["cut", "kill", "pause"].into(), "storage faults occur only on request");
