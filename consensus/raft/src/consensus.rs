@@ -36,6 +36,7 @@ use crate::{
     openraft_instance::{RaftEngine, RaftEngineShared},
     openraft_types::{Leadership, Raft, RaftMember},
     peers::RaftPeers,
+    poison_guard::PoisonGuard,
     pre_vote,
     propose::ProposeError,
     rpc_messages::ConsensusNetwork,
@@ -63,6 +64,8 @@ pub struct ConsensusConfig {
     pub retention: RaftLogRetention,
     /// The enabled safeguards. Only negative controls change the default.
     pub safety_checks: ApplySafetyChecks,
+    /// Applies the entries, and records one that panics.
+    pub poison_guard: Arc<PoisonGuard>,
     /// Random seed, for simulations.
     pub seed: Option<u64>,
 }
@@ -77,6 +80,7 @@ impl ConsensusConfig {
             timing: RaftTiming::default(),
             retention: RaftLogRetention::default(),
             safety_checks: ApplySafetyChecks::default(),
+            poison_guard: Arc::default(),
             seed: None,
         }
     }
@@ -207,6 +211,8 @@ impl Consensus {
             leadership: self.leadership(),
             view: self.watch(),
             activity: self.shared().activity.clone(),
+            guard: self.shared().config.poison_guard.clone(),
+            rules: self.shared().config.safety_checks.clone(),
         };
         self.spawn(group_commit.run(proposals));
     }

@@ -9,7 +9,10 @@ use serde::{
     de::{self, MapAccess, Visitor, value::MapAccessDeserializer},
 };
 
-use crate::encoding::{RaftCodecError, decode, encode};
+use crate::{
+    encoding::{RaftCodecError, decode, encode},
+    panic_boundary::{ApplyPurpose, PanicBoundary, ProposalPanic},
+};
 
 /// One attempt to commit a proposal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,6 +24,15 @@ pub(crate) struct Attempt {
 
 /// The outcomes of an entry's proposals, in order. `None`: that attempt came too late, and was skipped.
 pub(crate) type EntryOutcomes = Vec<Option<AppliedEntry>>;
+
+/// An entry was not applied, or only in part.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum EntryApplyError {
+    #[error(transparent)]
+    Codec(#[from] RaftCodecError),
+    #[error("a proposal has panicked")]
+    Panic(Box<ProposalPanic>),
+}
 
 /// The proposals of one entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,24 +54,40 @@ impl EntryData {
         if let Self::Batch(bytes) = self { bytes.len() } else { 0 }
     }
 
+    /// The attempts in a batch; none for a single proposal.
+    pub(crate) fn batched_attempts(&self) -> Result<Vec<Attempt>, RaftCodecError> {
+        if let Self::Batch(bytes) = self { decode(bytes) } else { Ok(Vec::new()) }
+    }
+
     /// Applies its proposals in order. All have the entry's position.
     pub(crate) fn apply(
         &self,
         state: &mut ClusterState,
         rules: &ApplySafetyChecks,
         position: LogEntryPosition,
-    ) -> Result<EntryOutcomes, RaftCodecError> {
+        boundary: &dyn PanicBoundary,
+    ) -> Result<EntryOutcomes, EntryApplyError> {
+        let run = |proposal: &Proposal, apply: &mut dyn FnMut()| {
+            let applied = boundary.run(ApplyPurpose::Entry, &proposal.command, apply);
+            applied.map_err(|location| {
+                EntryApplyError::Panic(Box::new(ProposalPanic { proposal: proposal.clone(), location }))
+            })
+        };
+
+        let mut outcomes = Vec::new();
         match self {
-            Self::Single(proposal) => Ok(vec![Some(state.apply_with(rules, position, proposal))]),
-            Self::Batch(bytes) => {
-                let attempts: Vec<Attempt> = decode(bytes)?;
-                let mut outcomes = Vec::with_capacity(attempts.len());
-                for attempt in &attempts {
-                    outcomes.push(state.apply_attempt(rules, position, &attempt.proposal, attempt.absent_until));
+            Self::Single(proposal) => {
+                run(proposal, &mut || outcomes.push(Some(state.apply_with(rules, position, proposal))))?;
+            }
+            Self::Batch(_) => {
+                for Attempt { proposal, absent_until } in &self.batched_attempts()? {
+                    run(proposal, &mut || {
+                        outcomes.push(state.apply_attempt(rules, position, proposal, *absent_until))
+                    })?;
                 }
-                Ok(outcomes)
             }
         }
+        Ok(outcomes)
     }
 }
 

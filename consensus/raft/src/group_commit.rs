@@ -13,12 +13,15 @@ use openraft::{
     ServerState,
     error::{ClientWriteError, RaftError},
 };
-use pollux_state::{AppliedState, id::NodeId, limits::LARGE_CLUSTERS_SINCE};
+use pollux_state::{AppliedState, ApplySafetyChecks, LogEntryPosition, id::NodeId, limits::LARGE_CLUSTERS_SINCE};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
 use crate::{
     entry_data::{Attempt, EntryData, EntryOutcomes},
     openraft_types::{Leadership, Raft},
+    panic_boundary::PanicLocation,
+    poison_guard::PoisonGuard,
+    poisonous_entry::command_kind,
     rpc_messages::ProposeReply,
     store::activity::StoreActivity,
 };
@@ -52,6 +55,8 @@ pub(crate) struct GroupCommit<F> {
     pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) view: watch::Receiver<AppliedState>,
     pub(crate) activity: Arc<StoreActivity>,
+    pub(crate) guard: Arc<PoisonGuard>,
+    pub(crate) rules: ApplySafetyChecks,
 }
 
 impl<F: Fn() -> Raft> GroupCommit<F> {
@@ -78,7 +83,8 @@ impl<F: Fn() -> Raft> GroupCommit<F> {
             let may_batch = self.view.borrow().state.level >= LARGE_CLUSTERS_SINCE;
             let proposals_max = if may_batch { BATCH_PROPOSALS_MAX } else { 1 };
             let waiting = std::iter::once(first).chain(std::iter::from_fn(|| queue.try_recv().ok()));
-            let (attempts, waiters) = take_batch(waiting, proposals_max);
+            let (mut attempts, mut waiters) = take_batch(waiting, proposals_max);
+            self.refuse_poisonous(&mut attempts, &mut waiters);
             let data = match &attempts[..] {
                 [] => continue,
                 [only] if !may_batch => Ok(EntryData::Single(Box::new(only.proposal.clone()))),
@@ -92,6 +98,19 @@ impl<F: Fn() -> Raft> GroupCommit<F> {
                 }
                 Err(error) => reply_to_all(waiters, &ProposeReply::Refused { why: error.to_string() }),
             }
+        }
+    }
+
+    /// Refuses the proposals that panic in a dry run, since in the log they would abort every daemon (safety rule 38).
+    /// The run cannot see the entries in flight, so it misses a panic that depends on them.
+    fn refuse_poisonous(&self, attempts: &mut Vec<Attempt>, waiters: &mut Vec<ProposalWaiter>) {
+        let AppliedState { applied, state } = self.view.borrow().clone();
+        let position = LogEntryPosition { index: applied + 1, term: self.leadership.borrow().vote.leader_id.term };
+        while let Some((place, PanicLocation(location))) = self.guard.dry_run(attempts, &state, &self.rules, position) {
+            let kind = command_kind(&attempts.remove(place).proposal.command);
+            let why = format!("the leader refuses this change because of a bug in Pollux: {kind} panics at {location}");
+            // The proposer may have stopped waiting.
+            let _ = waiters.remove(place).reply.send(ProposeReply::Refused { why });
         }
     }
 }

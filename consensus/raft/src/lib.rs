@@ -18,7 +18,8 @@
 //!
 //! This package enforces safety rules 2 (an unknown outcome is not a "no": [`propose`]), 3 (read before acting:
 //! [`linearizable_read`]) and 7 (a node is fenced before its VMs restart elsewhere: [`ha_lease_grants`]). It also
-//! persists a vote before granting it, and an entry before acknowledging it ([`store`]).
+//! persists a vote before granting it, and an entry before acknowledging it ([`store`]). An entry whose application
+//! panics is named ([`poison_guard`]), and can be dropped if nobody has applied it (rule 38: [`entry_drop`]).
 //!
 //! [`pollux_state`] interprets the entries. This package must never depend on the node packages.
 
@@ -27,6 +28,7 @@ mod election_state;
 mod election_stats;
 mod encoding;
 mod entry_data;
+pub mod entry_drop;
 mod group_commit;
 mod ha_lease_grants;
 mod last_replies;
@@ -38,9 +40,13 @@ mod log_failure_recovery;
 mod lost_entry_detection;
 mod membership_reconciler;
 mod node_removal;
+mod offline_replay;
 mod openraft_instance;
 mod openraft_types;
+mod panic_boundary;
 mod peers;
+mod poison_guard;
+mod poisonous_entry;
 mod pre_vote;
 mod propose;
 mod proposer_reachability;
@@ -65,6 +71,9 @@ pub use election_stats::ElectionStats;
 pub use linearizable_read::LinearizableReadError;
 pub use liveness::{HEARTBEAT_INTERVAL, LivenessQueryError};
 pub use node_removal::{LostLogEntries, OwnNodeRemovalEvidence};
+pub use panic_boundary::{ApplyPurpose, PanicBoundary, PanicLocation};
+pub use poison_guard::{PoisonFileError, PoisonGuard};
+pub use poisonous_entry::{PoisonousEntry, command_kind};
 pub use pollux_state::{
     AppliedState,
     failure_detector::{LivenessVerdict, NodeHealth, RaftLogHealth},

@@ -64,10 +64,14 @@ impl RaftEngine {
         log_faults.check()?;
         let raft_config = Arc::new(openraft_config(config)?);
 
-        let OpenedRaftStore { log, machine, writer, disk } =
+        let OpenedRaftStore { log, mut machine, writer, disk } =
             store::open(&config.store, mode, config.safety_checks.clone(), Arc::clone(activity), Arc::clone(view))
                 .await?;
         disk.set_faults(Arc::clone(log_faults));
+        machine.set_guard(Arc::clone(&config.poison_guard));
+        if mode == RaftStoreOpenMode::Startup {
+            config.poison_guard.record_log_end(log.last());
+        }
 
         let started = async {
             // openraft reads the vote when it starts, so this must come first.

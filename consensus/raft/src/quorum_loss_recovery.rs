@@ -5,26 +5,41 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt::Display,
     net::SocketAddr,
     path::Path,
     sync::Arc,
     time::Duration,
 };
 
-use openraft::{CommittedLeaderId, storage::RaftStateMachine};
+use openraft::CommittedLeaderId;
 use pollux_link::{DialError, PeerAddress, QuicEndpoint, RpcCallError, RpcNotSentReason, TrafficClass};
-use pollux_state::{ApplySafetyChecks, ClusterState, LogEntryPosition, id::NodeId};
+use pollux_state::{ClusterState, LogEntryPosition, id::NodeId};
 
 use crate::{
-    openraft_types::{self, Entry, LogId, Membership, RaftMember, SnapshotMeta, StoredMembership, Vote},
+    offline_replay::{Replay, replay},
+    openraft_types::{self, LogId, Membership, RaftMember, SnapshotMeta, StoredMembership, Vote},
+    poison_guard::PoisonGuard,
+    poisonous_entry::PoisonousEntry,
     rpc_messages::{PreVote, PreVoteRequest, RaftRpc},
-    state_publisher::StatePublisher,
     store::{
-        self, OpenedRaftStore, RaftStoreOpenMode,
+        self,
         database::{RaftLogDatabase, RaftStoreChange, RaftStoreError, RaftStoreId, RaftStoreLocation, codec_failed},
     },
 };
+
+/// A survivor's log cannot be replayed.
+#[derive(Debug, thiserror::Error)]
+pub enum SurvivorLogError {
+    /// It cannot be read.
+    #[error(transparent)]
+    Store(#[from] RaftStoreError),
+    /// One of its entries panics.
+    #[error(
+        "{0}; run `pollux cluster drop-entry {index}` first, and name the lost nodes with --unchecked",
+        index = .0.index()
+    )]
+    Poisonous(Box<PoisonousEntry>),
+}
 
 /// The result of replaying one node's entire log.
 #[derive(Debug, Clone)]
@@ -66,43 +81,23 @@ impl ReplayedSurvivorLog {
 /// Reads the log in the directory `path`, which no daemon may use meanwhile.
 ///
 /// # Errors
-/// [`RaftStoreError`].
-pub async fn read(path: &Path, known: RaftStoreId) -> Result<ReplayedSurvivorLog, RaftStoreError> {
+/// [`SurvivorLogError`].
+pub async fn read(
+    path: &Path,
+    known: RaftStoreId,
+    guard: &PoisonGuard,
+) -> Result<ReplayedSurvivorLog, SurvivorLogError> {
     let store = RaftStoreLocation::Dir { path: path.to_owned(), known: Some(known) };
-    let publisher = Arc::new(StatePublisher::default());
-    let view = publisher.subscribe();
-    let rules = ApplySafetyChecks::default();
-    let mut opened = store::open(&store, RaftStoreOpenMode::Startup, rules, Arc::default(), publisher).await?;
-
-    apply_remaining_entries(&mut opened).await?;
-    let (last_log, membership) = opened.machine.applied_state().await.map_err(read_failed)?;
-    let term = match opened.disk.vote()? {
-        Some(bytes) => store::decode::<Vote>(&bytes).map_err(read_failed)?.leader_id.term,
-        None => 0,
-    };
-    opened.writer.close().await?;
+    let Replay { last: last_log, state, membership, poisonous, term, .. } = replay(&store, guard, u64::MAX).await?;
+    if let Some(entry) = poisonous {
+        return Err(SurvivorLogError::Poisonous(Box::new(entry)));
+    }
 
     let end = last_log.map_or(LogEntryPosition { index: 0, term: 0 }, openraft_types::position);
-    let state = view.borrow().state.clone();
-    let voters = membership.membership().voter_ids().map(NodeId).collect();
+    let voters = membership.voter_ids().map(NodeId).collect();
     let node_ids = |set: &BTreeSet<u64>| set.iter().copied().map(NodeId).collect();
-    let voter_sets = membership.membership().get_joint_config().iter().map(node_ids).collect();
+    let voter_sets = membership.get_joint_config().iter().map(node_ids).collect();
     Ok(ReplayedSurvivorLog { state, end, voters, voter_sets, term, last_log })
-}
-
-/// Applies every entry after the snapshot, committed or not.
-async fn apply_remaining_entries(opened: &mut OpenedRaftStore) -> Result<(), RaftStoreError> {
-    let (applied, _) = opened.machine.applied_state().await.map_err(read_failed)?;
-    let first = applied.map_or(0, |id| id.index + 1);
-    let rows = opened.disk.entries(first.., usize::MAX)?;
-    let entries: Vec<Entry> =
-        rows.iter().map(|row| store::decode(row)).collect::<Result<_, _>>().map_err(read_failed)?;
-    opened.machine.apply(entries).await.map_err(read_failed)?;
-    Ok(())
-}
-
-fn read_failed(error: impl Display) -> RaftStoreError {
-    RaftStoreError::Io { what: "reading the log", reason: error.to_string() }
 }
 
 /// Asks the daemon of another node, within `timeout`, whether its log is newer than this one.
@@ -122,20 +117,24 @@ pub async fn probe_peer(
             Ok(false) => PeerLogStatus::Ahead,
             Err(_) => PeerLogStatus::Unknown,
         },
-        Err(RpcCallError::NotSent { reason: RpcNotSentReason::Dial(error), .. }) => match error {
-            DialError::Unreachable { .. } | DialError::Deadline { .. } | DialError::BackingOff { .. } => {
-                PeerLogStatus::Unreachable
-            }
-            DialError::WrongCluster { .. }
-            | DialError::WrongNode { .. }
-            | DialError::Version { .. }
-            | DialError::Refused { .. }
-            | DialError::NotPollux { .. }
-            | DialError::Broken { .. }
-            | DialError::TooManyPeers { .. }
-            | DialError::Closing => PeerLogStatus::Unknown,
-        },
+        Err(error) if is_unreachable(&error) => PeerLogStatus::Unreachable,
         Err(_) => PeerLogStatus::Unknown,
+    }
+}
+
+/// True if nothing at all has answered the call.
+pub(crate) fn is_unreachable(error: &RpcCallError) -> bool {
+    let RpcCallError::NotSent { reason: RpcNotSentReason::Dial(error), .. } = error else { return false };
+    match error {
+        DialError::Unreachable { .. } | DialError::Deadline { .. } | DialError::BackingOff { .. } => true,
+        DialError::WrongCluster { .. }
+        | DialError::WrongNode { .. }
+        | DialError::Version { .. }
+        | DialError::Refused { .. }
+        | DialError::NotPollux { .. }
+        | DialError::Broken { .. }
+        | DialError::TooManyPeers { .. }
+        | DialError::Closing => false,
     }
 }
 
@@ -149,26 +148,44 @@ pub fn write(
     position: LogEntryPosition,
     (founder, address): (NodeId, SocketAddr),
 ) -> Result<RaftStoreId, RaftStoreError> {
-    let failed = |error| codec_failed("writing the log", error);
     let disk = RaftLogDatabase::open(&RaftStoreLocation::Dir { path: path.to_owned(), known: None })?;
 
     let last = LogId::new(CommittedLeaderId::new(position.term, founder.0), position.index);
     let member = RaftMember { name: state.name_of(founder).unwrap_or_default().to_owned(), address };
     let voters = BTreeSet::from([founder.0]);
     let members = BTreeMap::from([(founder.0, member)]);
+    restart_log(&disk, last, state, Membership::new(vec![voters], members), 0)?;
+    Ok(disk.id())
+}
+
+/// Atomically replaces all entries by a snapshot of `state` at `last`, and closes the store. The node has voted in
+/// `voted_term`.
+pub(crate) fn restart_log(
+    disk: &RaftLogDatabase,
+    last: LogId,
+    state: &ClusterState,
+    membership: Membership,
+    voted_term: u64,
+) -> Result<(), RaftStoreError> {
+    let failed = |error| codec_failed("writing the log", error);
     let meta = SnapshotMeta {
         last_log_id: Some(last),
-        last_membership: StoredMembership::new(Some(last), Membership::new(vec![voters], members)),
+        last_membership: StoredMembership::new(Some(last), membership),
         snapshot_id: last.to_string(),
     };
 
     // The log has no entries: it looks like one that was purged up to its snapshot.
     let data = store::encode(state).map_err(failed)?;
-    disk.commit(&[
-        RaftStoreChange::Vote(store::encode(&Vote::new(position.term, founder.0)).map_err(failed)?),
-        RaftStoreChange::Snapshot { index: position.index, meta: store::encode(&meta).map_err(failed)?, data },
-        RaftStoreChange::Purge(position.index, store::encode(&last).map_err(failed)?),
-    ])?;
-    disk.close()?;
-    Ok(disk.id())
+    let mut changes = vec![
+        RaftStoreChange::Snapshot { index: last.index, meta: store::encode(&meta).map_err(failed)?, data },
+        RaftStoreChange::Purge(last.index, store::encode(&last).map_err(failed)?),
+    ];
+    // A node never takes back a vote.
+    if voted_term < last.leader_id.term {
+        let vote = Vote::new(last.leader_id.term, last.leader_id.node_id);
+        changes.push(RaftStoreChange::Vote(store::encode(&vote).map_err(failed)?));
+    }
+    disk.set_committed(Some(last));
+    disk.commit(&changes)?;
+    disk.close()
 }

@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use crate::{
     lost_entry_detection::FollowerLastAckedEntry,
     openraft_types::{Entry, LogId, TypeConfig},
+    poisonous_entry::{DropVerdict, EntryDrop},
 };
 
 /// An RPC: its method number and its request and reply types.
@@ -91,6 +92,18 @@ exchange!(
     /// The committed entries after this index. The receiver waits a moment if it has none.
     Committed = rpc_method_numbers::COMMITTED, u64 => CommittedReply
 );
+
+exchange!(
+    /// Whether a poisonous entry may be dropped.
+    DropEntry = rpc_method_numbers::DROP_ENTRY, DropEntryRequest => DropVerdict
+);
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct DropEntryRequest {
+    pub(crate) drop: EntryDrop,
+    /// If the receiver agrees, it must never apply the entry.
+    pub(crate) promise: bool,
+}
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct CommittedReply {

@@ -11,7 +11,7 @@ use crate::{
     election_state::LeaderAndVoters,
     encoding::{STORED, decode, encode},
     entry_data::Attempt,
-    openraft_types::{Raft, Vote},
+    openraft_types::{LogId, Raft, Vote},
     rpc_messages::{
         Append, Committed, Heartbeat, HeartbeatRequest, Lease, Liveness, PreVote, Propose, ProposeReply,
         ProposeRequest, RaftRpc, ReadIndex, ReportLostEntries, RequestVote, SnapshotChunk,
@@ -52,6 +52,7 @@ impl Consensus {
             RequestVote::METHOD => {
                 let request = decode_request::<RequestVote>(body)?;
                 check_vote_sender(from, &request.vote)?;
+                self.check_candidate(request.last_log_id)?;
                 reply::<RequestVote>(&raft.vote(request).await.map_err(stopped)?)
             }
             SnapshotChunk::METHOD => {
@@ -67,6 +68,7 @@ impl Consensus {
             }
             PreVote::METHOD => {
                 let request = decode_request::<PreVote>(body)?;
+                self.check_candidate(request.last_log)?;
                 let state = LeaderAndVoters::query(&raft, &self.log(), self.timing().lease()).await;
                 reply::<PreVote>(&state.map_err(stopped)?.grants_pre_vote(&request))
             }
@@ -97,6 +99,14 @@ impl Consensus {
             }
             other => Err(RaftRpcRefusal::NoSuchMethod(other)),
         }
+    }
+
+    /// Refuses a candidate that would bring back a dropped entry (safety rule 38).
+    fn check_candidate(&self, last_log: Option<LogId>) -> Result<(), RaftRpcRefusal> {
+        if self.shared().config.poison_guard.may_vote_for(last_log) {
+            return Ok(());
+        }
+        Err(RaftRpcRefusal::NotAllowed("the candidate's log predates the drop of a poisonous entry".to_owned()))
     }
 
     async fn handle_propose(&self, from: NodeId, request: ProposeRequest) -> Result<ProposeReply, RaftRpcRefusal> {

@@ -22,6 +22,7 @@ use tokio::sync::{Semaphore, watch};
 use crate::{
     HEARTBEAT_INTERVAL,
     openraft_types::{Entry, LogId, TypeConfig, position},
+    panic_boundary::NoBoundary,
     rpc_messages::{
         Append, GuestLeaseRequest, Heartbeat, HeartbeatRequest, Lease, LeaseReply, Propose, ProposeReply,
         ProposeRequest, RaftRpc, ReadIndex, ReadIndexReply, SnapshotChunk, call_rpc,
@@ -58,8 +59,8 @@ impl StandInLog {
         {
             view.applied = log_id.index;
             if let EntryPayload::Normal(data) = payload {
-                let applied =
-                    data.apply(Arc::make_mut(&mut view.state), &ApplySafetyChecks::default(), position(log_id));
+                let rules = ApplySafetyChecks::default();
+                let applied = data.apply(Arc::make_mut(&mut view.state), &rules, position(log_id), &NoBoundary);
                 applied.map_err(|error| RaftRpcRefusal::Malformed(error.to_string()))?;
             }
         }

@@ -6,9 +6,13 @@ use async_trait::async_trait;
 use pollux_api::{ApiError, CheckView, ErrorCode};
 use pollux_cli::{InProcessDaemonCommands, NodeRunArgs};
 use pollux_daemon::{
-    self as daemon, ClusterRecoveryError, DaemonRunConfig, DaemonRunError, QemuUidRange, ScrubSettings,
+    self as daemon, ClusterRecoveryError, DaemonRunConfig, DaemonRunError, DropEntryError, EntryDropError,
+    QemuUidRange, ScrubSettings, StoppedNodeError, SurvivorLogError,
 };
-use pollux_state_dir::disaster_recovery_plan::{DisasterRecoveryPlan, DisasterRecoveryReport, SurvivorRejoinReport};
+use pollux_state_dir::{
+    disaster_recovery_plan::{DisasterRecoveryPlan, DisasterRecoveryReport, SurvivorRejoinReport},
+    entry_drop_report::EntryDropReport,
+};
 use pollux_wire::rpc_error_codes::error_chain;
 
 use crate::logging;
@@ -41,6 +45,10 @@ impl InProcessDaemonCommands for OfflineCommandRunner {
 
     async fn join_recovered(&self, dir: &Path, file: &Path) -> Result<SurvivorRejoinReport, ApiError> {
         daemon::rejoin(dir, file).await.map_err(|error| recovery_error(&error))
+    }
+
+    async fn drop_entry(&self, dir: &Path, index: u64, unchecked: &[String]) -> Result<EntryDropReport, ApiError> {
+        daemon::drop_entry(dir, index, unchecked).await.map_err(|error| drop_entry_error(&error))
     }
 }
 
@@ -86,6 +94,8 @@ fn run_error(error: &DaemonRunError) -> ApiError {
         | DaemonRunError::Authority(_)
         | DaemonRunError::Bind(_)
         | DaemonRunError::Consensus(_)
+        | DaemonRunError::PoisonFile(_)
+        | DaemonRunError::EntryDrop(_)
         | DaemonRunError::Bootstrap(_)
         | DaemonRunError::LogName(_)
         | DaemonRunError::Host(_)
@@ -98,13 +108,13 @@ fn run_error(error: &DaemonRunError) -> ApiError {
 
 fn recovery_error(error: &ClusterRecoveryError) -> ApiError {
     let code = match error {
-        ClusterRecoveryError::NoNode(_) | ClusterRecoveryError::NoLog(_) | ClusterRecoveryError::NoSuchNode { .. } => {
-            ErrorCode::NodeNotFound
-        }
+        ClusterRecoveryError::Node(error) => stopped_node_code(error),
+        ClusterRecoveryError::NoSuchNode { .. } => ErrorCode::NodeNotFound,
         ClusterRecoveryError::SelfListedAsLost(_) | ClusterRecoveryError::WrongHost { .. } => {
             ErrorCode::InvalidArgument
         }
         ClusterRecoveryError::Dir(_)
+        | ClusterRecoveryError::Replay(SurvivorLogError::Poisonous(_))
         | ClusterRecoveryError::Alive { .. }
         | ClusterRecoveryError::NewerLog { .. }
         | ClusterRecoveryError::SurvivorUnreachable { .. }
@@ -114,7 +124,32 @@ fn recovery_error(error: &ClusterRecoveryError) -> ApiError {
         ClusterRecoveryError::Identity(_)
         | ClusterRecoveryError::Authority(_)
         | ClusterRecoveryError::Log(_)
+        | ClusterRecoveryError::Replay(SurvivorLogError::Store(_))
         | ClusterRecoveryError::Bind(_) => ErrorCode::Internal,
     };
     ApiError::new(code, error_chain(error))
+}
+
+fn drop_entry_error(error: &DropEntryError) -> ApiError {
+    let code = match error {
+        DropEntryError::Node(error) => stopped_node_code(error),
+        DropEntryError::NoSuchNode(_) => ErrorCode::NodeNotFound,
+        DropEntryError::NotStuck(_)
+        | DropEntryError::WrongIndex { .. }
+        | DropEntryError::Drop(
+            EntryDropError::Applied { .. } | EntryDropError::Unconfirmed { .. } | EntryDropError::NoVerdict { .. },
+        ) => ErrorCode::FailedPrecondition,
+        DropEntryError::Log(_)
+        | DropEntryError::Bind(_)
+        | DropEntryError::Drop(EntryDropError::Log(_) | EntryDropError::File(_)) => ErrorCode::Internal,
+    };
+    ApiError::new(code, error_chain(error))
+}
+
+fn stopped_node_code(error: &StoppedNodeError) -> ErrorCode {
+    match error {
+        StoppedNodeError::NoNode(_) | StoppedNodeError::NoLog(_) => ErrorCode::NodeNotFound,
+        StoppedNodeError::Dir(_) => ErrorCode::FailedPrecondition,
+        StoppedNodeError::Identity(_) | StoppedNodeError::PoisonFile(_) => ErrorCode::Internal,
+    }
 }

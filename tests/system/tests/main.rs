@@ -38,6 +38,7 @@ mod nic_reconnect;
 mod out_of_memory;
 mod over_ssh;
 mod panics;
+mod poisonous_entries;
 mod pool_adoption;
 mod qemu_versions;
 mod quorum_recovery;

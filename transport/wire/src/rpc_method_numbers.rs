@@ -27,6 +27,8 @@ pub const LOG_LOST: u16 = 10;
 pub const LEASE: u16 = 11;
 /// Consensus: committed entries, for a node that cannot write its log.
 pub const COMMITTED: u16 = 12;
+/// Consensus: whether a poisonous entry may be dropped.
+pub const DROP_ENTRY: u16 = 13;
 
 /// The numbers of consensus calls.
 pub const CONSENSUS: core::ops::RangeInclusive<u16> = 1..=31;

@@ -3,15 +3,15 @@
 //! The node fetches entries that a peer has applied, and applies them to its own copy of the state. It acknowledges
 //! nothing and does not vote, so no entry's durability depends on it. Its reads are confirmed by the leader as usual.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
-use openraft::{EntryPayload, ServerState, metrics::RaftDataMetrics};
+use openraft::{ServerState, metrics::RaftDataMetrics};
 use pollux_state::{AppliedState, ClusterState, feature_level::LEVEL, id::NodeId};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     consensus::Consensus,
-    openraft_types::{Entry, Leadership, StorageError, position},
+    openraft_types::{Entry, Leadership, StorageError},
     rpc_messages::{Committed, CommittedReply},
 };
 
@@ -85,15 +85,13 @@ fn apply(consensus: &Consensus, applied: u64, entries: &[Entry]) -> bool {
         return true;
     }
 
-    for Entry { log_id, payload } in entries {
-        if log_id.index != view.applied + 1 {
+    let shared = consensus.shared();
+    for entry in entries {
+        if entry.log_id.index != view.applied + 1 {
             return false;
         }
-        view.applied = log_id.index;
-        if let EntryPayload::Normal(data) = payload
-            && data
-                .apply(Arc::make_mut(&mut view.state), &consensus.shared().config.safety_checks, position(*log_id))
-                .is_err()
+        view.applied = entry.log_id.index;
+        if shared.config.poison_guard.apply(entry, &mut view.state, &shared.config.safety_checks, &shared.view).is_err()
         {
             return false;
         }
@@ -103,7 +101,7 @@ fn apply(consensus: &Consensus, applied: u64, entries: &[Entry]) -> bool {
     if view.state.level > LEVEL {
         return false;
     }
-    consensus.shared().view.publish(view);
+    shared.view.publish(view);
     true
 }
 

@@ -18,7 +18,8 @@ use super::{
 use crate::{
     encoding::RaftCodecError,
     entry_data::EntryOutcomes,
-    openraft_types::{Entry, LogId, SnapshotMeta, StorageError, StoredMembership, TypeConfig, position},
+    openraft_types::{Entry, LogId, SnapshotMeta, StorageError, StoredMembership, TypeConfig},
+    poison_guard::PoisonGuard,
     state_publisher::StatePublisher,
 };
 
@@ -26,6 +27,7 @@ pub(crate) struct ClusterStateMachine {
     disk: Arc<RaftLogDatabase>,
     writer: RaftStoreWriter,
     rules: ApplySafetyChecks,
+    guard: Arc<PoisonGuard>,
     state: Arc<ClusterState>,
     applied: Option<LogId>,
     membership: StoredMembership,
@@ -44,8 +46,9 @@ impl ClusterStateMachine {
     ) -> Result<Self, RaftStoreError> {
         let broken = |error| codec_failed("decoding the snapshot", error);
         let membership = StoredMembership::default();
+        let guard = Arc::default();
         let mut machine =
-            Self { disk, writer, rules, state: Arc::default(), applied: None, membership, activity, view };
+            Self { disk, writer, rules, guard, state: Arc::default(), applied: None, membership, activity, view };
         if let Some(StoredRaftSnapshot { meta, data }) = machine.disk.snapshot()? {
             let meta: SnapshotMeta = decode(&meta).map_err(broken)?;
             let state: ClusterState = decode(&data).map_err(broken)?;
@@ -55,7 +58,14 @@ impl ClusterStateMachine {
         Ok(machine)
     }
 
+    /// Applies all further entries through the node's guard.
+    pub(crate) fn set_guard(&mut self, guard: Arc<PoisonGuard>) {
+        guard.record_applied(self.applied);
+        self.guard = guard;
+    }
+
     fn replace(&mut self, meta: &SnapshotMeta, state: ClusterState) {
+        self.guard.record_applied(meta.last_log_id);
         self.activity.record_snapshot();
         self.state = Arc::new(state);
         self.applied = meta.last_log_id;
@@ -69,7 +79,7 @@ impl ClusterStateMachine {
 }
 
 /// Refuses a cluster at a level that this build does not know: entries would have a different effect here (ADR 0022).
-fn check_level(state: &ClusterState) -> Result<(), RaftCodecError> {
+pub(crate) fn check_level(state: &ClusterState) -> Result<(), RaftCodecError> {
     if state.level <= LEVEL {
         return Ok(());
     }
@@ -93,19 +103,14 @@ impl RaftStateMachine<TypeConfig> for ClusterStateMachine {
         I::IntoIter: OptionalSend,
     {
         let mut outcomes: Vec<EntryOutcomes> = Vec::new();
-        for Entry { log_id, payload } in entries {
+        for entry in entries {
+            let log_id = entry.log_id;
             self.applied = Some(log_id);
-            let entry_outcomes = match payload {
-                EntryPayload::Blank => Vec::new(),
-                EntryPayload::Normal(data) => {
-                    let applied = data.apply(Arc::make_mut(&mut self.state), &self.rules, position(log_id));
-                    applied.map_err(|why| StorageIOError::apply(log_id, any(why)))?
-                }
-                EntryPayload::Membership(membership) => {
-                    self.membership = StoredMembership::new(Some(log_id), membership);
-                    Vec::new()
-                }
-            };
+            let applied = self.guard.apply(&entry, &mut self.state, &self.rules, &self.view);
+            let entry_outcomes = applied.map_err(|why| StorageIOError::apply(log_id, any(why)))?;
+            if let EntryPayload::Membership(membership) = entry.payload {
+                self.membership = StoredMembership::new(Some(log_id), membership);
+            }
             let is_batch = entry_outcomes.len() > 1;
             outcomes.push(entry_outcomes);
             if is_batch {

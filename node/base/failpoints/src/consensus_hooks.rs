@@ -1,4 +1,4 @@
-//! Lets a test choose the Raft leader, and make the other nodes apply entries late.
+//! Lets a test choose the Raft leader, make the other nodes apply entries late, and make entries poisonous.
 //!
 //! The founder of a cluster stays its leader, and on one machine followers hardly lag. Without these hooks, tests would
 //! miss the bugs that only a follower has. They are files in a daemon's directory, so they also reach daemons that
@@ -14,6 +14,10 @@ use std::{
 const APPLY_DELAY_FILE: &str = "apply-delay";
 /// The daemon removes it, and starts one election.
 const CAMPAIGN_FILE: &str = "campaign";
+/// Holds the kind of command that panics in the log.
+const POISON_FILE: &str = "poison";
+/// Holds the kind of command that panics in the leader's dry run.
+const DRY_RUN_POISON_FILE: &str = "poison-dry-run";
 
 /// The hooks of one daemon.
 #[derive(Debug)]
@@ -55,6 +59,31 @@ impl ConsensusHooks {
     #[must_use]
     pub fn take_campaign_request(&self) -> bool {
         fs::remove_file(self.dir.join(CAMPAIGN_FILE)).is_ok()
+    }
+
+    /// Makes commands of this kind, such as `LabelNode`, panic when they are applied from the log, also after a restart.
+    /// The empty string ends that.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn poison(&self, kind: &str) -> io::Result<()> {
+        self.write(POISON_FILE, kind)
+    }
+
+    /// The same for the leader's dry run, which then keeps them out of the log.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn poison_dry_run(&self, kind: &str) -> io::Result<()> {
+        self.write(DRY_RUN_POISON_FILE, kind)
+    }
+
+    /// Panics if a test has poisoned this kind of command.
+    pub fn panic_if_poisonous(&self, kind: impl FnOnce() -> String, is_dry_run: bool) {
+        let file = if is_dry_run { DRY_RUN_POISON_FILE } else { POISON_FILE };
+        if let Ok(poisoned) = fs::read_to_string(self.dir.join(file)) {
+            assert!(poisoned != kind(), "injected by a test");
+        }
     }
 
     fn write(&self, name: &str, content: &str) -> io::Result<()> {

@@ -1,10 +1,13 @@
 //! The panic hook. It decides before anything unwinds, so no other thread sees the core's half-changed state.
 
-use std::{collections::BTreeMap, panic::Location, time::Instant};
+use std::{collections::BTreeMap, time::Instant};
 
 use parking_lot::Mutex;
 
-use crate::boundary::{self, WorkKind};
+use crate::{
+    boundary::{self, WorkKind},
+    isolation::{self, CaughtPanic},
+};
 
 /// The packages of consensus, ownership and the data path. Requests and jobs call them directly, and they keep state
 /// that guests depend on. `consensus/state` is not among them: inside a boundary, it works only on a private copy.
@@ -48,14 +51,15 @@ pub fn history() -> BTreeMap<WorkKind, PanicRecord> {
 pub fn install_hook() {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
+        if isolation::intercept(panic) {
+            return;
+        }
         if let Some(kind) = boundary::current()
             && let Some(location) = panic.location()
             && !is_core(location.file())
+            && let Some(caught) = CaughtPanic::of(panic)
         {
-            // No backtrace: resolving one would stall a thread that also serves Raft and guests' frames.
-            let reason = panic.payload_as_str();
-            tracing::error!(work = kind.name(), %location, reason, "contained a panic; please report this bug");
-            record(kind, location);
+            report_contained(kind, &caught);
             return;
         }
         print(panic);
@@ -71,8 +75,14 @@ fn is_core(file: &str) -> bool {
         || CORE_LIBRARIES.iter().any(|core| directory.starts_with(core))
 }
 
-fn record(kind: WorkKind, location: &Location<'_>) {
-    let last_location = format!("{}:{}", location.file(), location.line());
+/// Logs and counts a panic that the daemon survives.
+pub fn report_contained(kind: WorkKind, panic: &CaughtPanic) {
+    // No backtrace: resolving one would stall a thread that also serves Raft and guests' frames.
+    let CaughtPanic { location, reason } = panic;
+    let reason = reason.as_deref();
+    tracing::error!(work = kind.name(), %location, reason, "contained a panic; please report this bug");
+
+    let last_location = location.clone();
     let mut history = HISTORY.lock();
     let count = history.get(&kind).map_or(0, |earlier| earlier.count) + 1;
     history.insert(kind, PanicRecord { count, last_at: Instant::now(), last_location });

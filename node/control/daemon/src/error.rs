@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use pollux_link::{ClusterCaError, EndpointBindError, NodeIdentityError};
-use pollux_raft::{ClusterBootstrapError, ConsensusStartError};
+use pollux_raft::{ClusterBootstrapError, ConsensusStartError, PoisonFileError, entry_drop::EntryDropError};
 use pollux_state_dir::dir::StateDirError;
 
 use crate::metrics::MetricsError;
@@ -29,6 +29,12 @@ pub enum DaemonRunError {
     /// The consensus layer cannot start.
     #[error(transparent)]
     Consensus(#[from] ConsensusStartError),
+    /// The record of poisonous log entries cannot be read.
+    #[error(transparent)]
+    PoisonFile(#[from] PoisonFileError),
+    /// A poisonous log entry cannot be examined or dropped.
+    #[error(transparent)]
+    EntryDrop(#[from] EntryDropError),
     /// The id of the log's store in `node.json` is malformed.
     #[error("{0} has an unknown name for the node's log; the file was edited, or written by a newer version")]
     LogName(PathBuf),

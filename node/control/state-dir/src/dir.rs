@@ -6,7 +6,7 @@
 //!   node.json      the node's address, and the rest of `NodeConfigFile`
 //!   founding.json  the bootstrap log entry; only on the first node, until it is committed
 //!   joining-*.pem  the key of a pending join request
-//!   log/           the Raft store
+//!   log/           the Raft store, and the record of poisonous entries
 //!   away.json      the end of an injected kill; exists only until then
 //!   making/        journals of VMs that are being created
 //!   pool-failures/ the number of times that each pool's file system has failed

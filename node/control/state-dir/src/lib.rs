@@ -5,6 +5,7 @@
 //!   readdress                 changes the node's address
 //!   cluster_identity_switch   replaces the node's identity and log with those for another cluster
 //!   disaster_recovery_plan    the plan and the reports of a recovery
+//!   entry_drop_report         the report on a dropped log entry
 //!   dir                       the layout, atomic writes, and the lock for a single daemon
 //! ```
 //!
@@ -16,6 +17,7 @@ pub mod bootstrap;
 pub mod cluster_identity_switch;
 pub mod dir;
 pub mod disaster_recovery_plan;
+pub mod entry_drop_report;
 pub mod readdress;
 
 /// Default directory for a node's identity, log and keys.

@@ -1,5 +1,6 @@
 //! `pollux cluster`: cluster-wide commands.
 
+mod drop_entry;
 mod ha_and_balancing;
 mod recover;
 mod settings;
@@ -53,6 +54,9 @@ pub(crate) enum ClusterSubcommand {
     /// Form a new cluster from the survivors after a permanent loss of quorum. Needs no daemon.
     #[command(long_about = recover::LONG_HELP)]
     Recover(recover::ClusterRecoverArgs),
+    /// Drop a log entry that crashes the daemons. This host's daemon must be stopped.
+    #[command(long_about = drop_entry::LONG_HELP)]
+    DropEntry(drop_entry::DropEntryArgs),
     /// Pause HA restarts, rebuilds and automatic migrations.
     #[command(after_help = ha_and_balancing::PAUSE_HELP)]
     PauseHealing(ha_and_balancing::PauseHealingArgs),
@@ -109,6 +113,7 @@ pub(crate) async fn run(context: &CliContext, verb: ClusterSubcommand) -> Result
         ClusterSubcommand::Set(verb) => settings::set(context, &verb).await,
         ClusterSubcommand::ShareKey { with } => share_key(context, &with).await,
         ClusterSubcommand::Recover(verb) => Box::pin(recover::run(context, verb)).await,
+        ClusterSubcommand::DropEntry(verb) => Box::pin(drop_entry::run(context, verb)).await,
         ClusterSubcommand::PauseHealing(verb) => ha_and_balancing::pause(context, &verb).await,
         ClusterSubcommand::ResumeHealing(verb) => ha_and_balancing::resume(context, &verb).await,
         ClusterSubcommand::Upgrade(verb) => Box::pin(upgrade::run(context, verb)).await,

@@ -4,7 +4,10 @@ use std::{io, path::Path};
 
 use async_trait::async_trait;
 use pollux_api::{ApiError, CheckView};
-use pollux_state_dir::disaster_recovery_plan::{DisasterRecoveryPlan, DisasterRecoveryReport, SurvivorRejoinReport};
+use pollux_state_dir::{
+    disaster_recovery_plan::{DisasterRecoveryPlan, DisasterRecoveryReport, SurvivorRejoinReport},
+    entry_drop_report::EntryDropReport,
+};
 
 use super::node::NodeRunArgs;
 
@@ -29,4 +32,8 @@ pub trait InProcessDaemonCommands: Sync {
 
     /// Moves the node in `dir` to a recovered cluster, using the `file` created for it.
     async fn join_recovered(&self, dir: &Path, file: &Path) -> Result<SurvivorRejoinReport, ApiError>;
+
+    /// Drops the poisonous log entry `index`, starting with the node in `dir`. The operator vouches for the `unchecked`
+    /// nodes.
+    async fn drop_entry(&self, dir: &Path, index: u64, unchecked: &[String]) -> Result<EntryDropReport, ApiError>;
 }

@@ -7,7 +7,7 @@
 //!
 //! Some commands need no daemon: `cluster init`, `node join` and `node readdress` change a state directory
 //! ([`pollux_state_dir`]), `lab` creates its own nodes ([`pollux_lab`]), `chaos run --lab` injects faults into them
-//! ([`pollux_chaos`]), and `node run`, `node check` and `cluster recover` call the daemon's code
+//! ([`pollux_chaos`]), and `node run`, `node check`, `cluster recover` and `cluster drop-entry` call the daemon's code
 //! ([`InProcessDaemonCommands`]).
 //!
 //! **In:** arguments and the files they name. **Out:** text or JSON on standard output, everything else on standard
@@ -238,7 +238,7 @@ impl CliCommand {
         use {chaos::ChaosSubcommand, cluster::ClusterSubcommand, node::NodeSubcommand};
         let is_local = matches!(
             self,
-            Self::Cluster(ClusterSubcommand::Init(_) | ClusterSubcommand::Recover(_))
+            Self::Cluster(ClusterSubcommand::Init(_) | ClusterSubcommand::Recover(_) | ClusterSubcommand::DropEntry(_))
                 | Self::Node(
                     NodeSubcommand::Check(_)
                         | NodeSubcommand::Join(_)

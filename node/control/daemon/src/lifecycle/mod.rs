@@ -2,6 +2,7 @@
 
 mod crash_report;
 pub(crate) mod host_exit;
+pub(crate) mod poisonous_entry;
 pub(crate) mod run;
 pub(crate) mod shutdown;
 pub(crate) mod startup_entries;

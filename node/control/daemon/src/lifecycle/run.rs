@@ -20,7 +20,7 @@ use pollux_image::{QemuImg, QemuImgLimits};
 use pollux_link::{BandwidthBudget, ClusterCa, NodeTlsIdentity, PeerMembershipRole, QuicEndpoint, QuicEndpointOptions};
 use pollux_panics::supervise;
 use pollux_pools::{NodeStorage, ScrubSettings};
-use pollux_raft::{Consensus, ConsensusConfig, RaftStoreLocation};
+use pollux_raft::{Consensus, ConsensusConfig, PoisonGuard, RaftStoreId, RaftStoreLocation};
 use pollux_stamps::IdGenerator;
 use pollux_state::{Command, Proposal, id::Owner};
 use pollux_state_dir::{
@@ -41,7 +41,7 @@ use crate::{
     error::DaemonRunError,
     host_secrets,
     lifecycle::{
-        crash_report,
+        crash_report, poisonous_entry,
         shutdown::{self, ShutdownSignal},
         startup_entries, watchdog,
     },
@@ -498,8 +498,9 @@ async fn open_daemon(
     }
 
     let prometheus = metrics::install().map_err(MetricsError::from)?;
+    let guard = poisonous_entry::open_guard(&config.dir)?;
     // It tells peers to try again until `open` below gives it the daemon.
-    let service = Arc::new(PeerService::default());
+    let service = Arc::new(PeerService::new(guard.clone()));
     let mut binding = QuicEndpointOptions::new(node.listen, identity.clone());
     // The new addresses of other nodes, which the log may not have yet.
     binding.moved.clone_from(&node.moved);
@@ -507,7 +508,14 @@ async fn open_daemon(
     // Only the log knows whether the node has other links, and the log needs the endpoint.
     binding.freebind = true;
     let endpoint = QuicEndpoint::bind(binding, service.clone())?;
-    let consensus = open_log(dir, &mut node, &identity, endpoint.clone()).await?;
+    if let Some(log) = known_log(dir, &node)? {
+        let me = (&endpoint, identity.node());
+        if !Box::pin(poisonous_entry::wait_until_dropped((dir, log), &guard, me, stop, &config.socket)).await? {
+            endpoint.close().await;
+            return Ok(None);
+        }
+    }
+    let consensus = open_log(dir, &mut node, &identity, endpoint.clone(), guard).await?;
     if !bind_address::wait_until_reachable(node.listen, &consensus, stop, &config.socket).await {
         consensus.shutdown().await;
         endpoint.close().await;
@@ -560,20 +568,28 @@ fn cgroup_name(config: &DaemonRunConfig, node: &NodeConfigFile, identity: &NodeT
     })
 }
 
+/// The ID of the node's log, unless this is its first start.
+fn known_log(dir: &StateDir, node: &NodeConfigFile) -> Result<Option<RaftStoreId>, DaemonRunError> {
+    node.log.as_deref().map(str::parse).transpose().map_err(|_| DaemonRunError::LogName(dir.node_file()))
+}
+
 /// Starts the consensus layer with the node's log. From its first start on the node accepts that log and no other.
 async fn open_log(
     dir: &StateDir,
     node: &mut NodeConfigFile,
     identity: &NodeTlsIdentity,
     endpoint: QuicEndpoint,
+    poison_guard: Arc<PoisonGuard>,
 ) -> Result<Consensus, DaemonRunError> {
     // Each log has an ID. Checking it keeps a node from voting with an empty or foreign log, as if it had never
     // acknowledged anything.
-    let known =
-        node.log.as_deref().map(str::parse).transpose().map_err(|_| DaemonRunError::LogName(dir.node_file()))?;
+    let known = known_log(dir, node)?;
     let store = RaftStoreLocation::Dir { path: dir.log(), known };
-    let config =
-        ConsensusConfig { safety_checks: safeguard_switches::rules(), ..ConsensusConfig::new(identity.node(), store) };
+    let config = ConsensusConfig {
+        safety_checks: safeguard_switches::rules(),
+        poison_guard,
+        ..ConsensusConfig::new(identity.node(), store)
+    };
     let consensus = Consensus::start(config, endpoint).await?;
     if known.is_none() {
         node.log = Some(consensus.store().to_string());

@@ -11,20 +11,19 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs, io,
+    fs,
     net::SocketAddr,
     path::{Path, PathBuf},
-    sync::Arc,
     time::Duration,
 };
 
 use pollux_link::{
     ClusterCa, ClusterCaError, EndpointBindError, NodeIdentityError, NodeTlsIdentity, PeerAddress, PeerMembershipRole,
-    QuicEndpoint, QuicEndpointOptions,
+    QuicEndpoint,
 };
 use pollux_raft::{
     RaftStoreError,
-    quorum_loss_recovery::{self, PeerLogStatus, ReplayedSurvivorLog},
+    quorum_loss_recovery::{self, PeerLogStatus, ReplayedSurvivorLog, SurvivorLogError},
 };
 use pollux_stamps::{IdGenerator, host_ms};
 use pollux_state::{
@@ -46,7 +45,10 @@ use pollux_state_dir::{
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::{nodes::join_admission::role_of, peers::peer_service::PeerService};
+use crate::nodes::{
+    join_admission::role_of,
+    stopped_node::{self, StoppedNode, StoppedNodeError},
+};
 
 /// Time limit for another node's answer: long enough to make up for a lost datagram.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(3_000);
@@ -60,13 +62,13 @@ const SURVIVOR_VERSION: u8 = 1;
 /// Nothing was recovered, and nothing has changed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterRecoveryError {
-    /// The directory belongs to no node.
-    #[error("{0} is not the state directory of a node")]
-    NoNode(PathBuf),
-    /// The node's daemon never ran.
-    #[error("the daemon in {0} never ran: it has no cluster state")]
-    NoLog(PathBuf),
-    /// The directory cannot be used, or its daemon runs.
+    /// The state directory cannot be opened.
+    #[error(transparent)]
+    Node(#[from] StoppedNodeError),
+    /// The node's log cannot be replayed.
+    #[error(transparent)]
+    Replay(#[from] SurvivorLogError),
+    /// A file in the directory cannot be used.
     #[error(transparent)]
     Dir(#[from] StateDirError),
     /// The node's identity cannot be read, or a new one cannot be created.
@@ -152,7 +154,7 @@ struct SurvivorRejoinFile {
     identity: String,
 }
 
-/// A node whose daemon does not run.
+/// A node whose daemon does not run, with its log.
 struct OfflineRecoveryNode {
     dir: StateDir,
     node: NodeConfigFile,
@@ -165,21 +167,8 @@ struct OfflineRecoveryNode {
 impl OfflineRecoveryNode {
     /// Locks the state directory, which fails while a daemon runs, and replays the node's log.
     async fn open(path: &Path) -> Result<Self, ClusterRecoveryError> {
-        let dir = StateDir::open(path);
-        if !dir.is_initialized() {
-            return Err(ClusterRecoveryError::NoNode(path.to_owned()));
-        }
-
-        let lock = dir.lock()?;
-        // An interrupted switch to a new cluster decides which identity and log are this node's.
-        cluster_identity_switch::finish(&dir)?;
-
-        let node: NodeConfigFile = dir::read_json(&dir.node_file())?;
-        let identity = NodeTlsIdentity::load(&dir.identity())?;
-        let Some(store_id) = node.log.as_deref().and_then(|log| log.parse().ok()) else {
-            return Err(ClusterRecoveryError::NoLog(path.to_owned()));
-        };
-        let record = quorum_loss_recovery::read(&dir.log(), store_id).await?;
+        let StoppedNode { dir, node, identity, log, guard, lock } = StoppedNode::open(path)?;
+        let record = quorum_loss_recovery::read(&dir.log(), log, &guard).await?;
         Ok(Self { dir, node, identity, record, lock })
     }
 
@@ -189,31 +178,12 @@ impl OfflineRecoveryNode {
 
     /// Queries all other nodes concurrently.
     async fn query_peers(&self) -> Result<BTreeMap<NodeId, PeerLogStatus>, ClusterRecoveryError> {
-        let endpoint = self.bind().await?;
+        let endpoint = stopped_node::bind(&self.node, &self.identity).await?;
         let others = self.state().nodes.values().filter(|node| node.id != self.identity.node());
         let queries = others.map(|node| async { (node.id, self.query_peer(&endpoint, node).await) });
         let replies = futures::future::join_all(queries).await.into_iter().collect();
         endpoint.close().await;
         Ok(replies)
-    }
-
-    /// Binds the address of this node's daemon.
-    async fn bind(&self) -> Result<QuicEndpoint, EndpointBindError> {
-        let mut options = QuicEndpointOptions::new(self.node.listen, self.identity.clone());
-        options.moved.clone_from(&self.node.moved);
-
-        let deadline = Instant::now() + RESPONSE_TIMEOUT;
-        loop {
-            match QuicEndpoint::bind(options.clone(), Arc::new(PeerService::default())) {
-                // The stopped daemon, or an earlier command, may not have released the address yet.
-                Err(EndpointBindError::Socket { source, .. })
-                    if source.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline =>
-                {
-                    tokio::time::sleep(RETRY_DELAY).await;
-                }
-                bound => return bound,
-            }
-        }
     }
 
     /// Asks `node` whether it is ahead: it has a newer log, or a leader. That answer counts only once it has lasted
@@ -519,7 +489,7 @@ fn check_rejoin_file(
 pub async fn rejoin(path: &Path, file: &Path) -> Result<SurvivorRejoinReport, ClusterRecoveryError> {
     let dir = StateDir::open(path);
     if !dir.is_initialized() {
-        return Err(ClusterRecoveryError::NoNode(path.to_owned()));
+        return Err(StoppedNodeError::NoNode(path.to_owned()).into());
     }
 
     let survivor: SurvivorRejoinFile = dir::read_json(file)?;
@@ -538,7 +508,9 @@ pub async fn rejoin(path: &Path, file: &Path) -> Result<SurvivorRejoinReport, Cl
             (here.node, Some(here.lock))
         }
         // The founder has compared its log with this one, and without a majority nothing was committed since.
-        Err(ClusterRecoveryError::Dir(StateDirError::InUse(_))) => (dir::read_json(&dir.node_file())?, None),
+        Err(ClusterRecoveryError::Node(StoppedNodeError::Dir(StateDirError::InUse(_)))) => {
+            (dir::read_json(&dir.node_file())?, None)
+        }
         Err(error) => return Err(error),
     };
 

@@ -12,6 +12,7 @@ use pollux_link::{
     AllowedPeerRoles, PeerRequestHandler, RecvStream, RpcErrorReply, SendStream, TrafficClass, VerifiedPeer,
 };
 use pollux_panics::{WorkKind, contain};
+use pollux_raft::{PoisonGuard, entry_drop};
 use pollux_replication::migration_forecast_sample;
 use pollux_state::id::NodeId;
 use pollux_vm::migration_messages::{BandwidthProbeHeader, ControlStreamHeader, PageStreamHeader};
@@ -20,7 +21,9 @@ use pollux_wire::{
     join::{JoinReply, JoinRequest},
     limits::EncodedSizeLimit,
     rpc_error_codes,
-    rpc_method_numbers::{CONSENSUS, CONSOLE, FORWARD, FORWARD_FOR, REPLICA, SCREEN, VM_CONTROL, VM_PAGES, VM_PROBE},
+    rpc_method_numbers::{
+        CONSENSUS, CONSOLE, DROP_ENTRY, FORWARD, FORWARD_FOR, REPLICA, SCREEN, VM_CONTROL, VM_PAGES, VM_PROBE,
+    },
 };
 
 use crate::{
@@ -38,9 +41,14 @@ const START_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(crate) struct PeerService {
     daemon: OnceLock<Arc<Daemon>>,
+    poison_guard: Arc<PoisonGuard>,
 }
 
 impl PeerService {
+    pub(crate) fn new(poison_guard: Arc<PoisonGuard>) -> Self {
+        Self { daemon: OnceLock::new(), poison_guard }
+    }
+
     pub(crate) fn open(&self, daemon: Arc<Daemon>) {
         // Only the daemon's start opens it.
         let _ = self.daemon.set(daemon);
@@ -84,6 +92,10 @@ impl PeerRequestHandler for PeerService {
         body: Bytes,
     ) -> BoxFuture<'_, Result<Bytes, RpcErrorReply>> {
         Box::pin(async move {
+            // A daemon that is stuck at a poisonous entry never finishes starting, but must answer this.
+            if method == DROP_ENTRY {
+                return entry_drop::serve(&self.poison_guard, &body).await;
+            }
             let daemon = self.daemon()?;
             match method {
                 FORWARD | FORWARD_FOR => rpc_handlers::handle_peer_rpc(daemon, peer.role, method, &body).await,

@@ -33,6 +33,7 @@ pub(super) const PRINTED: &[(&str, &str)] = &[
     ("chaos run", "chaos-run"),
     ("chaos run --dry-run", "list of fault-forecast"),
     ("cluster balance", "balanced"),
+    ("cluster drop-entry", "dropped-entry"),
     ("cluster init", "founded-cluster"),
     ("cluster pause-healing", "healing"),
     ("cluster recover", "recovery-plan"),

@@ -17,6 +17,7 @@ use pollux_state_dir::{
         DisasterRecoveryPlan, DisasterRecoveryReport, DisasterRecoveryRole, RecoveryLoss, RecoveryPlanNode,
         SurvivorRejoinReport,
     },
+    entry_drop_report::EntryDropReport,
     readdress::ReaddressReport,
 };
 use serde::de::DeserializeOwned;
@@ -169,6 +170,7 @@ pub(super) fn all_outputs() -> Vec<(&'static str, JsonShape)> {
         ("check", JsonShape::of::<CheckView>()),
         ("channel", JsonShape::of::<NotifyChannelView>()),
         ("cluster", JsonShape::of::<ClusterView>()),
+        ("dropped-entry", JsonShape::from_example(&json!(EntryDropReport { index: 7, description: text() }))),
         ("ended-operation", ended_operation()),
         ("error", JsonShape::of::<ApiError>()),
         ("event", JsonShape::of::<EventView>()),
