@@ -1,6 +1,6 @@
 //! A log entry whose application panics: the daemons name it, and an operator drops it (safety rule 38).
 
-use std::net::Ipv4Addr;
+use std::{fs, net::Ipv4Addr};
 
 use pollux_failpoints::consensus_hooks::ConsensusHooks;
 use pollux_system_tests::{ADDRESS, CliOutput, SETTLE, TestCluster, exit, wait_for, wait_true, wait_until};
@@ -190,6 +190,46 @@ fn nodes_that_were_down_follow_two_drops() {
     cluster.start_all();
     cluster.wait_healthy();
     ALL.iter().for_each(|node| assert_eq!(rack(&cluster, node), Value::Null));
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn node_that_never_saw_the_entry_follows_without_a_restart() {
+    let cluster = TestCluster::start(4);
+    let daemon = cluster.daemon_pid("n4");
+    poison(&cluster, &cluster.nodes());
+    cluster.cut("n4");
+    let _ = cluster.run("n3", "node set n2 --rack poison");
+    let (stuck, index) = wait_stuck(&cluster, &ALL, 2);
+    cluster.heal();
+
+    cluster.stop(stuck[0]);
+    let _ = drop_entry(&cluster, stuck[0], index, &[]).code(exit::OK);
+    cluster.start_node(stuck[0]);
+
+    cluster.wait_healthy();
+    let _ = cluster.run("n4", "node set n2 --label after").code(exit::OK);
+    assert_eq!(rack(&cluster, "n4"), Value::Null);
+    assert_eq!(cluster.daemon_pid("n4"), daemon);
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn last_survivor_drops_the_entry_and_recovers_the_cluster() {
+    let cluster = TestCluster::start(3);
+    poison(&cluster, &ALL);
+    let _ = cluster.run("n3", "node set n2 --rack poison");
+    let (_, index) = wait_stuck(&cluster, &ALL, 2);
+    cluster.kill_all();
+
+    // Without the record of its crash, the survivor cannot vouch for itself either.
+    fs::remove_file(cluster.dir("n3").join("log/poison.json")).unwrap();
+    drop_entry(&cluster, "n3", index, &["--unchecked", "n1,n2"]).assert_refused(exit::CONFLICT, &["n3", "cannot tell"]);
+    let _ = drop_entry(&cluster, "n3", index, &["--unchecked", "n1,n2,n3"]).code(exit::OK);
+
+    let _ = cluster.run("n3", "cluster recover --lost n1,n2 --operator ada --yes").code(exit::OK);
+    cluster.start_node("n3");
+    assert_eq!(rack(&cluster, "n3"), Value::Null);
 }
 
 #[test]
