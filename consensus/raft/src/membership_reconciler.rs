@@ -255,6 +255,7 @@ mod tests {
             drain: None,
             witness: false,
             rack: None,
+            memory_budget_mib: None,
             lost_uplinks: Default::default(),
             uplinked_bridges: Default::default(),
             links: Default::default(),

@@ -104,6 +104,7 @@ impl Consensus {
             | Command::Image(_)
             | Command::ChangeSettings { .. }
             | Command::SetRack { .. }
+            | Command::SetMemoryBudget { .. }
             | Command::SetLink { .. }
             | Command::ReportUplinks { .. }
             | Command::CaKeyStored {}

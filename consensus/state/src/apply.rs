@@ -27,6 +27,7 @@ mod images;
 mod jobs;
 mod lockstep_pairs;
 pub mod lookup;
+mod memory_budgets;
 mod migration_queue;
 mod migration_volumes;
 mod migrations;
@@ -241,6 +242,7 @@ pub struct ApplySafetyChecks {
     await_rebuild: bool,
     one_run_per_due_time: bool,
     enforce_scopes: bool,
+    enforce_memory_budgets: bool,
     /// The level from which pools exist: 0, except in tests that introduce a new kind of entry.
     pub(crate) pools_level: u32,
 }
@@ -259,6 +261,7 @@ impl Default for ApplySafetyChecks {
             await_rebuild: true,
             one_run_per_due_time: true,
             enforce_scopes: true,
+            enforce_memory_budgets: true,
             pools_level: 0,
         }
     }
@@ -330,6 +333,12 @@ impl ApplySafetyChecks {
     #[must_use]
     pub fn without_scope_check() -> Self {
         Self { enforce_scopes: false, ..Self::default() }
+    }
+
+    /// Pairs begin, migrate and grow whatever their nodes have reserved.
+    #[must_use]
+    pub fn without_memory_budgets() -> Self {
+        Self { enforce_memory_budgets: false, ..Self::default() }
     }
 
     /// A failed migration also removes the new replicas of other operations.
@@ -514,6 +523,7 @@ impl LogEntryApplier<'_> {
             Command::LabelNode { node, labels } => self.label_node(*node, labels),
             Command::DrainNode { node, drain } => self.drain_node(*node, drain.as_ref()),
             Command::ChangeSettings { rebuild, auto_balance } => self.change_settings(*rebuild, *auto_balance),
+            Command::SetMemoryBudget { node, mib } => self.set_memory_budget(*node, *mib),
             Command::SetRack { node, rack } => self.set_rack(*node, rack.as_deref()),
             Command::SetLink { node, number, link } => self.set_link(*node, *number, link.as_ref()),
             Command::ReportUplinks { lost, present } => self.report_uplinks(lost, present),

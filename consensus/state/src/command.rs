@@ -249,6 +249,12 @@ pub enum Command {
         /// The rack; `None`: the node shares its rack with no other.
         rack: Option<String>,
     },
+    /// Set the memory budget of a node's daemon.
+    SetMemoryBudget {
+        node: NodeId,
+        /// The budget in MiB; `None`: the default.
+        mib: Option<u64>,
+    },
     /// Give a node an additional network link, change it or remove it.
     SetLink {
         node: NodeId,

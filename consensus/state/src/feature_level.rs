@@ -146,6 +146,8 @@ pub const HOST_SECRETS_SINCE: u32 = 8;
 pub const SHORT_RESOLUTIONS_SINCE: u32 = 8;
 /// Crashes of daemons are recorded as events, and a guest that was rescued on its migration's target may resume there.
 pub const CRASH_RESCUE_SINCE: u32 = 8;
+/// The level from which a lockstep pair must fit into the memory budgets of its nodes.
+pub const MEMORY_BUDGETS_SINCE: u32 = 8;
 
 impl Command {
     /// The cluster level that this entry needs: the first at which every daemon understands it. The entry is refused
@@ -172,6 +174,7 @@ impl Command {
             | Self::ResumeVms { .. } => SHUTDOWN_SINCE,
             Self::ReportUplinks { present, .. } if !present.is_empty() => UPLINK_INVENTORY_SINCE,
             Self::ReportCrash { .. } => CRASH_RESCUE_SINCE,
+            Self::SetMemoryBudget { .. } => MEMORY_BUDGETS_SINCE,
             Self::RewindVolumes { .. } => REWINDS_SINCE,
             Self::RecordAvailability { .. } => AVAILABILITY_SINCE,
             Self::ChangeSettings { .. }
@@ -495,6 +498,9 @@ impl LogEntryApplier<'_> {
         let started = self.state.nodes.values().filter(|node| node.incarnation != Incarnation::default());
         let common = started.map(|node| node.capabilities.level()).min().unwrap_or_default();
         if common > self.state.level {
+            if self.state.level < MEMORY_BUDGETS_SINCE && common >= MEMORY_BUDGETS_SINCE {
+                self.fit_budgets_to_lockstep_vms();
+            }
             self.state.level = common;
             let text = format!("all nodes support level {common}; older versions of pollux can no longer participate");
             self.record_event(EventSubject::default(), text);

@@ -7,6 +7,7 @@
 mod backups;
 mod chaos_transitions;
 mod images;
+mod memory_budgets;
 mod snapshot_transitions;
 mod state_checks;
 mod transitions;

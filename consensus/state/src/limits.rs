@@ -165,6 +165,24 @@ pub const BANDWIDTH: core::ops::RangeInclusive<u64> = 100_000..=1_000_000_000_00
 /// guest down throughout.
 pub const MIGRATIONS_PER_NODE_MAX: usize = 2;
 
+/// The least memory that a host keeps for its system and for all that its daemon does besides lockstep, in MiB.
+pub const BASE_SHARE_MIB_MIN: u64 = 512;
+/// A node's memory budget as a user sets it, in MiB: up to 16 TiB.
+pub const MEMORY_BUDGET_MIB: core::ops::RangeInclusive<u64> = BASE_SHARE_MIB_MIN..=16 << 20;
+/// Undo data that a secondary keeps for one disk, in MiB.
+pub const UNDO_MIB_MAX: u64 = 256;
+/// Output that a primary holds for one NIC, in MiB.
+pub const HELD_OUTPUT_MIB_MAX: u64 = 128;
+/// Pages that a secondary has received and not applied, for any guest, in MiB.
+pub const STAGED_MIB_MAX: u64 = 1024;
+
+/// The same for a guest with this much memory. An epoch is no larger than the guest, but several wait during a trial
+/// load.
+#[must_use]
+pub fn staged_mib_max(guest_mib: u64) -> u64 {
+    guest_mib.saturating_mul(2).clamp(256, STAGED_MIB_MAX)
+}
+
 /// Length of a reason, a cause or a sentence, in bytes. Longer ones are cut.
 pub const TEXT_MAX: usize = 512;
 /// Length of a host info value, in bytes. Longer ones are truncated.

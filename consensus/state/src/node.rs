@@ -62,6 +62,9 @@ pub struct Node {
     /// Its additional network links, by number.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub links: BTreeMap<u8, NodeLink>,
+    /// The memory budget of its daemon, in MiB; `None`: the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_budget_mib: Option<u64>,
 }
 
 impl Node {

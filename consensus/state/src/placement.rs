@@ -6,6 +6,7 @@
 //! so that the next one takes it into account.
 
 mod compatibility;
+mod memory_budget;
 mod racks;
 mod secondaries;
 
@@ -18,8 +19,10 @@ use alloc::{
 
 use strum::IntoStaticStr;
 
+use self::memory_budget::{base_share_mib, reserving_nodes};
 use crate::{
     ClusterState,
+    feature_level::MEMORY_BUDGETS_SINCE,
     id::{Incarnation, NodeId, ReplicaId, VmId, VolumeId},
     node::Node,
     vm::{AffinityRules, DesiredVmState, Nic, Protection, Vm, VmSpec},
@@ -27,13 +30,12 @@ use crate::{
 };
 
 pub use compatibility::live_blockers;
+pub use memory_budget::{MemoryBudget, pair_share_mib};
 pub use racks::RackRisk;
 pub use secondaries::{candidate_has_replicas, secondary_candidates};
 
 /// vCPUs per host CPU at which the host counts as full: most guests are idle most of the time.
 const VCPUS_PER_CPU: u64 = 4;
-/// Memory reserved on each host for its system and the daemon, in MiB.
-const HOST_RESERVED_MIB: u64 = 512;
 /// Memory that QEMU needs for each guest beyond the guest's own, in MiB.
 const QEMU_OVERHEAD_MIB: u64 = 128;
 
@@ -138,6 +140,8 @@ struct NodeRank {
 #[derive(Debug, Clone, Copy, Default)]
 struct Allocation {
     mib: u64,
+    /// The shares of lockstep pairs in the daemon's memory budget.
+    pairs_mib: u64,
     vcpus: u64,
 }
 
@@ -185,6 +189,12 @@ impl<'a> VmScheduler<'a> {
             }
             for node in occupied_nodes(vm, destination.get(&vm.id).copied()) {
                 allocated.entry(node).or_default().add(&vm.spec);
+            }
+            // During an upgrade to this level, the hosts must take the VMs that they took before it.
+            if state.level >= MEMORY_BUDGETS_SINCE {
+                for node in reserving_nodes(vm, destination.get(&vm.id).copied()) {
+                    allocated.entry(node).or_default().pairs_mib += pair_share_mib(&vm.spec);
+                }
             }
             // An affinity rule is stored with one VM, but binds both.
             insert_symmetric(&mut anti_affinity, vm.id, &vm.placement.apart_from);
@@ -415,12 +425,19 @@ impl<'a> VmScheduler<'a> {
         ranked
     }
 
-    /// The differences between two hosts that block a live migration of `vm`.
+    /// The blockers of a live migration of `vm`: differences between the two hosts, and a memory budget that is too
+    /// small for its pair.
     #[must_use]
     pub fn live_blockers(&self, vm: &Vm, from: NodeId, to: NodeId) -> Vec<PlacementBlocker> {
         let Some(from) = self.state.nodes.get(&from) else { return Vec::new() };
         let Some(to) = self.state.nodes.get(&to) else { return Vec::new() };
-        live_blockers(self.state, &vm.spec, from, to)
+        let mut blockers = live_blockers(self.state, &vm.spec, from, to);
+        if vm.pair.is_some()
+            && let Err(refusal) = self.state.check_pair_share(vm, to.id)
+        {
+            blockers.push(PlacementBlocker { kind: PlacementBlockerKind::Memory, message: format!("{refusal}") });
+        }
+        blockers
     }
 
     /// Counts `vm` on `to` from here on, so that later decisions see the capacity that it takes. The cluster state
@@ -513,10 +530,11 @@ impl<'a> VmScheduler<'a> {
         self.allocated.get(&node.id).copied().unwrap_or_default()
     }
 
-    /// Unallocated memory of `node`, in MiB.
+    /// Memory of `node` that is neither allocated to guests nor reserved by its daemon, in MiB.
     #[must_use]
     pub fn free_mib(&self, node: &Node) -> u64 {
-        capacity_mib(node).saturating_sub(self.allocation(node).mib)
+        let allocation = self.allocation(node);
+        capacity_mib(node).saturating_sub(allocation.mib + allocation.pairs_mib)
     }
 
     /// The allocated share of a node's memory, in percent.
@@ -665,13 +683,13 @@ pub fn needed_mib(spec: &VmSpec) -> u64 {
     spec.memory_mib.saturating_add(QEMU_OVERHEAD_MIB)
 }
 
-/// Memory of a host for guests, in MiB. A host that does not report it counts as having enough.
+/// Memory of a host for guests and their pairs, in MiB. A host that does not report it counts as having enough.
 #[must_use]
 pub fn capacity_mib(node: &Node) -> u64 {
     match node.capabilities.memory_mib {
         // Small enough for percentages not to overflow.
         0 => u64::MAX / 200,
-        all => all.saturating_sub(HOST_RESERVED_MIB),
+        all => all.saturating_sub(base_share_mib(node)),
     }
 }
 

@@ -243,6 +243,20 @@ pub enum Refusal {
     #[error("{0}")]
     #[serde(rename = "Backup")]
     WrongBackupState(String),
+    /// The share of a lockstep pair does not fit into the memory budget of a node.
+    #[error(
+        "lockstep for VM {vm} needs {needed_mib} MiB of the memory budget of {node}, which has {free_mib} MiB left; \
+         take another VM there out of lockstep, or run `pollux node set {node} --memory-budget {sufficient_mib}M` if \
+         the host has that much to spare"
+    )]
+    MemoryBudgetExceeded {
+        node: String,
+        vm: String,
+        needed_mib: u64,
+        free_mib: u64,
+        /// The smallest budget into which it would fit.
+        sufficient_mib: u64,
+    },
 }
 
 /// The reason why a join token is refused.

@@ -16,6 +16,7 @@ mod hotplug;
 mod id_names;
 mod joining;
 mod lockstep_pairs;
+mod memory_budget;
 mod migration_queue;
 mod migration_volumes;
 mod migrations;

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use tokio::time::Instant;
 
 /// Maximum size of the held frames, in bytes. Beyond it frames are lost, as in any queue; but the guest is paused long
-/// before.
+/// before. A pair reserves as much of the memory budget for each NIC (`HELD_OUTPUT_MIB_MAX` in `pollux-state`).
 const HELD_BYTES_MAX: u64 = 128 << 20;
 
 /// The held frames of one NIC.

@@ -100,6 +100,7 @@ fn host(id: NodeId) -> Node {
         drain: None,
         witness: false,
         rack: None,
+        memory_budget_mib: None,
         lost_uplinks: Default::default(),
         uplinked_bridges: Default::default(),
         links: Default::default(),

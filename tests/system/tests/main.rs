@@ -28,6 +28,7 @@ mod lockstep_migration;
 mod log_disk_failure;
 mod lost_node_removal;
 mod many_disks;
+mod memory_budget;
 mod migration_faults;
 mod migration_options;
 mod migration_source_loss;

@@ -35,6 +35,9 @@ impl LogEntryApplier<'_> {
         self.check_secondary_has_volumes(vm, &spec)?;
         // The VM must still qualify for its protection: a new volume needs replicas on two nodes, too.
         self.state.check_protection(&spec, vm.protection)?;
+        if self.safety_checks.enforce_memory_budgets {
+            self.state.check_pair_growth(vm, &spec)?;
+        }
 
         // A specification that waits for a restart gets the device, too.
         let next = vm.next_spec.as_deref().map(|next| next_with_device(next, device, &spec));

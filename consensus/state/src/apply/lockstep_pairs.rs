@@ -205,6 +205,10 @@ impl LogEntryApplier<'_> {
         // If the owner's daemon has restarted, the guest that the log knows no longer runs.
         self.check_incarnation(vm, owner)?;
         let secondary = self.check_new_secondary(vm, owner, to)?;
+        // This one entry reserves the shares on all nodes or on none, so no pair holds one while it waits for another.
+        if self.safety_checks.enforce_memory_budgets {
+            self.state.check_pair_shares(vm, to)?;
+        }
 
         if let Some(from) = replaced {
             return self

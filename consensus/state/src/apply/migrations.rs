@@ -75,6 +75,10 @@ impl LogEntryApplier<'_> {
         check_blackout(options.blackout_ms_max)?;
         check_bandwidth(options.bandwidth)?;
         self.check_migration_volumes(id, to, along)?;
+        // The target joins the pair. Its share is reserved from here on, so the queue never waits for a budget.
+        if vm.pair.is_some() && self.safety_checks.enforce_memory_budgets {
+            self.state.check_pair_share(vm, to)?;
+        }
         let vm_name = vm.spec.name.clone();
         self.reserve_operation_slot()?;
 

@@ -237,6 +237,7 @@ impl LogEntryApplier<'_> {
             drain: None,
             witness: false,
             rack: None,
+            memory_budget_mib: None,
             lost_uplinks: BTreeSet::new(),
             uplinked_bridges: BTreeSet::new(),
             links: Default::default(),

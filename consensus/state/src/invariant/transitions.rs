@@ -8,7 +8,7 @@ use alloc::{
 
 use super::{
     CheckResult, ClusterStateTransition, InvariantViolation, backups::check_backups, chaos_transitions::check_chaos,
-    require, volume_transitions::check_disks,
+    memory_budgets::check_memory_budgets, require, volume_transitions::check_disks,
 };
 use crate::{
     ClusterState,
@@ -56,6 +56,7 @@ pub fn check(
     check_disks(transition)?;
     check_backups(transition)?;
     check_chaos(transition)?;
+    check_memory_budgets(transition)?;
     check_operations(transition)?;
     check_events(transition)
 }

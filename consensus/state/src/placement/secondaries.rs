@@ -6,8 +6,8 @@ use super::{VmScheduler, needed_mib};
 use crate::{ClusterState, id::Incarnation, node::Node, vm::Vm};
 
 /// The nodes that could be a VM's secondary, according to the cluster state: those with all of its volumes first, then
-/// those with enough unallocated memory, then those outside the owner's rack, then those with the smallest share
-/// allocated.
+/// those with enough unallocated memory and memory budget, then those outside the owner's rack, then those with the
+/// smallest share allocated.
 #[must_use]
 pub fn secondary_candidates<'a>(state: &'a ClusterState, vm: &Vm) -> Vec<&'a Node> {
     let owner = vm.phase.owner().map(|owner| owner.node);
@@ -23,10 +23,11 @@ pub fn secondary_candidates<'a>(state: &'a ClusterState, vm: &Vm) -> Vec<&'a Nod
     // The scheduler only supplies the allocated memory here, so it needs no list of unresponsive nodes.
     let scheduler = VmScheduler::new(state, BTreeSet::new());
     let owner_node = owner.and_then(|owner| state.nodes.get(&owner));
-    candidates.sort_by_key(|node| {
+    candidates.sort_by_cached_key(|node| {
         // `false` sorts first. A secondary needs an in-sync replica of each volume (safety rule 13).
         let lacks_volume = state.unsynced_volume_on(&vm.spec, node.id).is_some();
-        let lacks_memory = scheduler.free_mib(node) < needed_mib(&vm.spec);
+        let lacks_memory =
+            scheduler.free_mib(node) < needed_mib(&vm.spec) || state.check_pair_share(vm, node.id).is_err();
         let shares_rack = owner_node.is_some_and(|owner| owner.shares_rack_with(node));
         (lacks_volume, lacks_memory, shares_rack, scheduler.allocated_percent(node), node.id)
     });

@@ -273,6 +273,7 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         .into(),
         AccessCommand::MoveClientSecret { secret: crate::backup::SecretsId(8) }.into(),
         Command::ReportCrash { lost: [(VmId(1), "its QEMU exited".into())].into() },
+        Command::SetMemoryBudget { node: N2, mib: Some(8_192) },
     ];
     let number = |(at, command): (usize, Command)| Proposal {
         user: None,
@@ -548,6 +549,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
         rack,
         lost_uplinks: bridges(),
         uplinked_bridges: bridges(),
+        memory_budget_mib: Some(u64::MAX),
         ..state.nodes[&N1].clone()
     };
     state.nodes = (0..NODES_MAX as u64).map(|id| (NodeId(id), node.clone())).collect();

@@ -159,6 +159,9 @@ impl StateMachineProptestDriver {
         let mut cluster = ClusterStateFixture::with_web_on_data();
         cluster.accept(N1, set_desired(DesiredVmState::Running));
         cluster.restart_all_at(LEVEL);
+        // n3 has room for one pair of `web` as it is now.
+        let mib = crate::limits::BASE_SHARE_MIB_MIN + crate::placement::pair_share_mib(&cluster.web().spec);
+        cluster.accept(N1, Command::SetMemoryBudget { node: N3, mib: Some(mib) });
         let change = VmSpecChange { ports: Some(true), ..VmSpecChange::default() };
         cluster.accept(N1, VmCommand::ChangeVm { vm: WEB, change });
         let owners = BTreeMap::new();
@@ -272,6 +275,7 @@ impl StateMachineProptestDriver {
             7 if action.one_in(3) => {
                 Command::ReportCrash { lost: [(crate::id::VmId(action.variant.into()), name)].into() }
             }
+            7 if action.one_in(5) => Command::SetMemoryBudget { node, mib: Some(u64::from(action.variant) * 16) },
             7 => Command::SetRack { node, rack: Some(name) },
             8 if action.one_in(2) => Command::CaKeyStored {},
             8 if action.one_in(3) => Command::StartJob {

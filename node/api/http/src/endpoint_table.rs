@@ -80,6 +80,7 @@ macro_rules! verbs {
                 Admin Write POST "/v1/nodes/{name}/undrain" undrain_node(name) -> NodeView, "Let a drained node take VMs again";
                 Admin Write POST "/v1/nodes/{name}/labels" label_node(name): SetNodeLabelsRequest -> NodeView, "Set the labels of a node";
                 Admin Write POST "/v1/nodes/{name}/rack" set_rack(name): SetNodeRack -> NodeView, "Put a node into a rack";
+                Admin Write POST "/v1/nodes/{name}/memory-budget" set_memory_budget(name): SetMemoryBudget -> NodeView, "Set the memory budget of a node";
                 Admin Write POST "/v1/nodes/{name}/links" add_link(name): AddNodeLink -> NodeView, "Add a network link to a node";
                 Admin Write DELETE "/v1/nodes/{name}/links/{number}" remove_link(name, number) -> NodeView, "Remove a network link of a node";
                 Operator Write POST "/v1/vms/{name}/place" place_vm(name): SetVmAffinity -> VmView, "Set the affinity rules of a VM";
@@ -251,10 +252,10 @@ pub(crate) mod types {
         RecoverySheetView, RecycleBinView, ReleaseLostVmRequest, RemoteAccessView, RemoveNode, RemoveRepository,
         RemovedView, RenameVolume, RepositoryCheckView, RepositoryLossView, RepositoryView, ReserveUploadRequest,
         ResourceUsageSample, RestartVm, RestoreBackup, RestoredVmView, RevokeGroupRole, SetBackupJob,
-        SetClusterSettings, SetHaRestartMode, SetNodeLabelsRequest, SetNodeRack, SetOidcProvider, SetQuota,
-        SetRepository, SetUserRole, SetVm, SetVmAffinity, SetVmProtectionRequest, SetVolume, SingleSignOnView,
-        SnapshotCloneResultView, SnapshotRef, SnapshotView, StartVm, StopVm, TakeBack, Undelete, UploadedFileView,
-        UsageView, UserView, VerificationView, VerifyRepository, VerifyVolume, VmDefinition, VmFromImage, VmPlan,
-        VmView, VolumeFromImage, VolumeView,
+        SetClusterSettings, SetHaRestartMode, SetMemoryBudget, SetNodeLabelsRequest, SetNodeRack, SetOidcProvider,
+        SetQuota, SetRepository, SetUserRole, SetVm, SetVmAffinity, SetVmProtectionRequest, SetVolume,
+        SingleSignOnView, SnapshotCloneResultView, SnapshotRef, SnapshotView, StartVm, StopVm, TakeBack, Undelete,
+        UploadedFileView, UsageView, UserView, VerificationView, VerifyRepository, VerifyVolume, VmDefinition,
+        VmFromImage, VmPlan, VmView, VolumeFromImage, VolumeView,
     };
 }

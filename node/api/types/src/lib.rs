@@ -104,8 +104,8 @@ pub use migration::{
     MigrationVolumePlanView, Preflight, PreflightView,
 };
 pub use node::{
-    LostHostDeclaration, NodeHealthView, NodeRole, NodeView, RaftLogHealthView, RejectionCounts, RemoveNode,
-    RemovedView,
+    LostHostDeclaration, MemoryBudgetView, NodeHealthView, NodeRole, NodeView, RaftLogHealthView, RejectionCounts,
+    RemoveNode, RemovedView, SetMemoryBudget,
 };
 pub use node_links::{AddNodeLink, LinkTraffic, NodeLinkView};
 pub use notifications::{

@@ -89,6 +89,9 @@ pub struct NodeView {
     pub accelerator: String,
     /// Memory of the host in MiB.
     pub memory_mib: u64,
+    /// The memory budget of its daemon; `null` for a witness, and from an older daemon.
+    #[serde(default)]
+    pub memory_budget: Option<MemoryBudgetView>,
     /// Build of its UEFI firmware for guests; empty: none.
     #[serde(default)]
     pub uefi: String,
@@ -123,6 +126,26 @@ pub struct NodeView {
     /// Requests that its daemon has rejected since it started; only included for a single node, if it responds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<RejectionCounts>,
+}
+
+/// The memory that a node's daemon may reserve.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct MemoryBudgetView {
+    /// The budget in MiB.
+    pub total_mib: u64,
+    /// The base share and the shares of lockstep pairs, in MiB.
+    pub reserved_mib: u64,
+    /// True if the budget follows the host's memory.
+    pub is_default: bool,
+}
+
+/// Set the memory budget of a node's daemon.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SetMemoryBudget {
+    /// The budget in MiB; `null`: the default.
+    #[serde(default)]
+    pub mib: Option<u64>,
 }
 
 /// Number of refused connections, calls and joins by reason. `pollux_link::Counters` explains the reasons.

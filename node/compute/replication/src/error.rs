@@ -8,7 +8,7 @@ use pollux_wire::{
     rpc_error_codes::RemoteError,
 };
 
-use super::{ReplicatedGuestError, epoch_staging::STAGED_BYTES_MAX, memory_verification::PagesOutOfRange};
+use super::{ReplicatedGuestError, memory_verification::PagesOutOfRange};
 
 pub(crate) type Result<T, E = ReplicationError> = std::result::Result<T, E>;
 
@@ -151,8 +151,6 @@ pub enum ReplicationError {
     InvalidState(u64, #[source] ReplicatedGuestError),
     #[error("its last device state is invalid: {0}")]
     InvalidFinalState(#[source] ReplicatedGuestError),
-    #[error("more than {STAGED_BYTES_MAX} bytes of pages arrived during its trial load")]
-    TrialOverflow,
     #[error("the secondary could not load the guest: {0}")]
     TrialFailed(#[source] ReplicatedGuestError),
 

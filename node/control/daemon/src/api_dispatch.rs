@@ -16,10 +16,10 @@ use pollux_api::{
     ImportMachine, ImportVm, ImportVolume, InsertIso, InstallVm, JoinTokenRequest, JoinTokenView, ListQuery,
     LoadBalancePlanView, LockstepPreflight, MigrateVm, MoveVolume, NodeView, OperationView, PlacementExplanationView,
     PlanDevices, PlanVm, PoolView, Preflight, PreflightView, ReleaseLostVmRequest, RemoveNode, RemovedView,
-    RenameVolume, ReserveUploadRequest, RestartVm, SetClusterSettings, SetHaRestartMode, SetNodeLabelsRequest,
-    SetNodeRack, SetVm, SetVmAffinity, SetVmProtectionRequest, SetVolume, StartVm, StopVm, TakeBack, UploadedFileView,
-    UserView, VerificationView, VerifyVolume, VmDefinition, VmFromImage, VmPlan, VmSerialConsoleLog, VmView,
-    VolumeFromImage, VolumeView, console::ConsoleStartPosition,
+    RenameVolume, ReserveUploadRequest, RestartVm, SetClusterSettings, SetHaRestartMode, SetMemoryBudget,
+    SetNodeLabelsRequest, SetNodeRack, SetVm, SetVmAffinity, SetVmProtectionRequest, SetVolume, StartVm, StopVm,
+    TakeBack, UploadedFileView, UserView, VerificationView, VerifyVolume, VmDefinition, VmFromImage, VmPlan,
+    VmSerialConsoleLog, VmView, VolumeFromImage, VolumeView, console::ConsoleStartPosition,
 };
 use pollux_auth::ApiKeySecret;
 use pollux_http::{
@@ -421,6 +421,14 @@ impl Hosts for Daemon {
 
     fn remove_link(&self, name: &str, number: &str) -> impl Future<Output = Result<NodeView, ApiError>> {
         self.nodes.remove_link(name, number)
+    }
+
+    fn set_memory_budget(
+        &self,
+        name: &str,
+        request: SetMemoryBudget,
+    ) -> impl Future<Output = Result<NodeView, ApiError>> {
+        self.nodes.set_memory_budget(name, request)
     }
 
     fn set_rack(&self, name: &str, request: SetNodeRack) -> impl Future<Output = Result<NodeView, ApiError>> {

@@ -45,6 +45,7 @@ pub(crate) fn refusal_error(refusal: &Refusal) -> ApiError {
         Refusal::QuotaExceeded(_) => {
             error(ErrorCode::QuotaExceeded).hint("see `pollux quota list`; an admin can raise it")
         }
+        Refusal::MemoryBudgetExceeded { node, vm, .. } => error(ErrorCode::LimitExceeded).node(node).vm(vm),
         Refusal::LimitReached { .. } => error(ErrorCode::LimitExceeded),
         Refusal::OperationEnded(_) => error(ErrorCode::OperationFinished),
         Refusal::NodeRemoved(node) => error(ErrorCode::InvalidNodeState).node(node),

@@ -26,6 +26,7 @@ pub(crate) fn three_nodes() -> ClusterState {
             drain: None,
             witness: false,
             rack: None,
+            memory_budget_mib: None,
             lost_uplinks: Default::default(),
             uplinked_bridges: Default::default(),
             links: Default::default(),

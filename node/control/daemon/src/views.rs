@@ -95,6 +95,7 @@ impl ApiViewBuilder<'_> {
             qemu: info.qemu.clone(),
             accelerator: info.accelerator.clone(),
             memory_mib: info.memory_mib,
+            memory_budget: if node.witness { None } else { Some(self.memory_budget(node)) },
             uefi: info.uefi().unwrap_or_default().to_owned(),
             secure_boot: info.firmware(true).unwrap_or_default().to_owned(),
             tpm: info.has_tpm(),
@@ -121,6 +122,12 @@ impl ApiViewBuilder<'_> {
             // Only the node itself knows how many requests it has rejected. The caller may ask it.
             refused: None,
         }
+    }
+
+    fn memory_budget(&self, node: &Node) -> api::MemoryBudgetView {
+        let budget = self.state.memory_budget(node);
+        let is_default = node.memory_budget_mib.is_none();
+        api::MemoryBudgetView { total_mib: budget.total_mib, reserved_mib: budget.reserved_mib, is_default }
     }
 
     /// Names of the VMs that keep a node from being drained.

@@ -15,7 +15,8 @@ use std::{
 
 use clap::{Args, Subcommand};
 use pollux_api::{
-    NodeHealthView, NodeRole, NodeView, RaftLogHealthView, RejectionCounts, SetNodeLabelsRequest, SetNodeRack,
+    NodeHealthView, NodeRole, NodeView, RaftLogHealthView, RejectionCounts, SetMemoryBudget, SetNodeLabelsRequest,
+    SetNodeRack, size::memory_mib,
 };
 use pollux_link::ClusterJoinError;
 use pollux_state_dir::{
@@ -65,7 +66,7 @@ pub(crate) enum NodeSubcommand {
         /// Name of the node.
         name: String,
     },
-    /// Set the rack of a node, or its labels, by which `pollux vm place --label` selects nodes.
+    /// Set the rack of a node, its memory budget, or its labels, by which `pollux vm place --label` selects nodes.
     Set(NodeSetArgs),
     /// Additional network links, for redundancy and to separate kinds of traffic.
     #[command(subcommand, arg_required_else_help = true, after_help = link::EXAMPLES)]
@@ -81,7 +82,7 @@ pub(crate) struct NodeSetArgs {
     /// Name of the node.
     name: String,
     /// A label such as `ssd`; repeatable. Replaces all labels that the node had.
-    #[arg(long = "label", value_name = "LABEL", required_unless_present_any = ["no_labels", "rack", "no_rack"])]
+    #[arg(long = "label", value_name = "LABEL", required_unless_present_any = ["no_labels", "rack", "no_rack", "memory_budget", "default_memory_budget"])]
     labels: Vec<String>,
     /// Remove all labels.
     #[arg(long, conflicts_with = "labels")]
@@ -93,6 +94,12 @@ pub(crate) struct NodeSetArgs {
     /// Take the node out of its rack.
     #[arg(long, conflicts_with = "rack")]
     no_rack: bool,
+    /// The memory that its daemon may reserve, mostly for lockstep pairs. Existing pairs stay if they exceed it.
+    #[arg(long, value_name = "SIZE", value_parser = memory_mib)]
+    memory_budget: Option<u64>,
+    /// Return to the default budget: a quarter of the host's memory or 4G, but no more than its guests leave.
+    #[arg(long, conflicts_with = "memory_budget")]
+    default_memory_budget: bool,
 }
 
 /// Arguments of `node join`.
@@ -187,6 +194,10 @@ async fn set(context: &CliContext, verb: NodeSetArgs) -> Result<(), CliError> {
     let client = &context.client;
     let name = &verb.name;
     let mut node = suggest::or_similar_node(client, name, client.node(name).await).await?;
+    let sets_budget = verb.default_memory_budget || verb.memory_budget.is_some();
+    if sets_budget {
+        node = client.set_memory_budget(name, &SetMemoryBudget { mib: verb.memory_budget }).await?;
+    }
     if verb.no_rack || verb.rack.is_some() {
         node = client.set_rack(name, &SetNodeRack { rack: verb.rack }).await?;
     }
@@ -199,8 +210,17 @@ async fn set(context: &CliContext, verb: NodeSetArgs) -> Result<(), CliError> {
         let labels =
             if node.labels.is_empty() { "no labels".to_owned() } else { format!("labels {}", node.labels.join(", ")) };
         let rack = node.rack.as_ref().map(|rack| format!(", and is in rack {rack}")).unwrap_or_default();
-        format!("{} has {labels}{rack}\n", node.name)
+        let budget =
+            if sets_budget { format!("; its memory budget is {}", memory_budget(node)) } else { String::new() };
+        format!("{} has {labels}{rack}{budget}\n", node.name)
     })
+}
+
+/// The memory budget of the node's daemon, as text.
+fn memory_budget(node: &NodeView) -> String {
+    let Some(budget) = node.memory_budget else { return "none".to_owned() };
+    let origin = if budget.is_default { " (default)" } else { "" };
+    format!("{}{origin}, with {} reserved", mib(budget.total_mib), mib(budget.reserved_mib))
 }
 
 /// Whether the node accepts VMs, as text.
@@ -313,6 +333,7 @@ fn node_details(node: &NodeView) -> String {
         ("accelerator", node.accelerator.clone()),
         ("cpus", node.processors.to_string()),
         ("memory", mib(node.memory_mib)),
+        ("memory budget", memory_budget(node)),
         ("bridges", node.bridges.join(", ")),
         ("uefi firmware", build(&node.uefi)),
         ("secure boot", build(&node.secure_boot)),

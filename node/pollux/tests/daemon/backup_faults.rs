@@ -6,7 +6,10 @@ use std::{
     process::Command,
 };
 
-use crate::harness::{TestCluster, wait_until};
+use crate::{
+    backups::disk_content,
+    harness::{TestCluster, wait_until},
+};
 
 fn largest_pack(vault: &Path) -> PathBuf {
     let packs = fs::read_dir(vault.join("data"))
@@ -74,6 +77,45 @@ fn hanging_repository_fails_the_backup_and_stalls_a_restore_until_it_is_back() {
     cluster.run("backup create web").failed(7, &["repository vault, on n1"]);
     fs::rename(cluster.dir().join("away"), &lock).unwrap();
     assert_eq!(cluster.json("backup list web").as_array().unwrap().len(), 1);
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn many_restores_take_turns() {
+    let cluster = TestCluster::with_pool();
+    let (vault, _) = cluster.add_vault("--timeout 5s");
+    // This one stores the data, so the definition of the next is in a pack of its own.
+    cluster.vm_with_disk("old", "");
+    cluster.run("backup create old").success();
+    let pack = largest_pack(&vault);
+
+    // Ten disks with four fetches each, all from that pack.
+    let content = disk_content("old".len() as u64)[..2 << 20].repeat(8);
+    let image = cluster.dir().join("image");
+    fs::write(&image, &content).unwrap();
+    let mut create = "vm create web --no-start --node n1".to_owned();
+    for disk in 0..10 {
+        cluster.run(&format!("volume import d{disk} --from {} --format raw --pool n1:fast", image.display())).success();
+        create.push_str(&format!(" --volume d{disk}"));
+    }
+    cluster.run(&create).success();
+    cluster.run("backup create web").success();
+
+    // Opening a FIFO blocks, so the fetches keep their slots.
+    fs::rename(&pack, cluster.dir().join("away")).unwrap();
+    assert!(Command::new("mkfifo").arg(&pack).status().unwrap().success());
+    let before = cluster.names("volume list");
+    cluster.run("backup restore web --as copy --no-wait").success();
+    let none_waits = "pollux_restores_waiting 0\n";
+    wait_until("a restore that waits", || cluster.run("metrics").success().out, |text| !text.contains(none_waits));
+
+    fs::rename(cluster.dir().join("away"), &pack).unwrap();
+    let copies: Vec<String> = cluster.names("volume list").into_iter().filter(|name| !before.contains(name)).collect();
+    assert_eq!(copies.len(), 10);
+    for name in copies {
+        cluster.wait_json(&format!("volume show {name}"), |volume| volume["restore"].is_null());
+        assert!(cluster.volume_content(&name) == content, "{name}");
+    }
 }
 
 #[test]

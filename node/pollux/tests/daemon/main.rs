@@ -32,6 +32,7 @@ mod kept_guests;
 mod limited_users;
 mod lost_raft_log;
 mod mass_failure;
+mod memory_budget;
 mod migration_queueing;
 mod missing_address;
 mod notifications;

@@ -107,6 +107,11 @@ const REVIEW_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum time to close the pools, in milliseconds.
 const CLOSE_MS_MAX: u64 = 5_000;
 
+const _: () = assert!(
+    pollux_mirror::UNDO_BYTES_MAX <= pollux_state::limits::UNDO_MIB_MAX << 20,
+    "a pair's share of the memory budget covers its undo data"
+);
+
 /// Manages this node's pools, replicas and running volumes. Clones share everything.
 #[derive(Clone)]
 pub struct NodeStorage {
@@ -129,6 +134,7 @@ struct NodeStorageInner {
     maintained: Mutex<BTreeSet<VolumeId>>,
     bulk: Arc<BandwidthBudget>,
     backups: Arc<dyn RestoreSource>,
+    fetch_slots: restore::FetchSlots,
     /// Space that replicas share with each other, by pool.
     shared: Mutex<HashMap<PoolId, ReflinkSharedSpace>>,
     pins: Mutex<clones::SnapshotPins>,
@@ -221,6 +227,7 @@ impl NodeStorage {
             maintained: Mutex::default(),
             bulk,
             backups,
+            fetch_slots: restore::FetchSlots::default(),
             shared: Mutex::default(),
             pins: Mutex::default(),
             compare_locks: ReplicaCompareLocks::default(),

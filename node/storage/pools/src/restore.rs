@@ -6,6 +6,7 @@
 //!   fetch --> write --> the guest may read --> flush --> RecordRestored --> the guest may write
 //! ```
 
+mod fetch_slots;
 mod progress;
 
 use std::{ops::Range, time::Duration};
@@ -17,8 +18,12 @@ use pollux_mirror::VolumeChunkSet;
 use pollux_state::{BackupCommand, id::VolumeId, volume_restore::VolumeRestore};
 use pollux_volume::{BarrierError, BarrierHandle, BlockedRequest, Volume, VolumeHandle};
 use pollux_wire::rpc_error_codes::{BoxError, error_chain};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::{
+    sync::OwnedSemaphorePermit,
+    time::{Instant, sleep, sleep_until},
+};
 
+pub(crate) use self::fetch_slots::FetchSlots;
 use self::progress::RestoreProgress;
 use crate::NodeStorage;
 
@@ -126,6 +131,12 @@ impl FillState {
 }
 
 impl NodeStorage {
+    /// The number of volumes whose restore waits for others on this node to free a buffer.
+    #[must_use]
+    pub fn waiting_restores(&self) -> u64 {
+        self.inner.fetch_slots.waiting()
+    }
+
     /// Starts the restore of a volume that has just been opened, if it lacks data. False if the volume is gone.
     pub(super) fn resume_restore(&self, id: VolumeId, volume: &mut Volume, handle: &VolumeHandle) -> bool {
         // The newest state: an earlier writer of this generation may have recorded units until its sessions ended.
@@ -167,6 +178,8 @@ impl VolumeFiller {
         let mut records = FuturesUnordered::new();
         // Background fetches that are done, but still wait for their bandwidth.
         let mut pauses = FuturesUnordered::new();
+        // At most one request for a slot. It outlives each `select!`, or it would lose its place in the queue.
+        let mut slot_requests = FuturesUnordered::new();
         while !state.is_finished() || !records.is_empty() {
             // The guest's requests go first.
             let waiting = blocked.borrow_and_update().clone();
@@ -175,14 +188,15 @@ impl VolumeFiller {
                 while fetches.len() < FETCHES_MAX
                     && let Some(range) = state.progress.next_for(&request.range, request.is_write)
                 {
-                    fetches.push(self.fetch(range, false));
+                    fetches.push(self.fetch(range, None));
                 }
             }
             let limit = state.background_limit(&self.source);
-            while fetches.len() + pauses.len() < limit
-                && let Some(range) = state.progress.next_in_background()
-            {
-                fetches.push(self.fetch(range, true));
+            let wants_fetch = fetches.len() + pauses.len() < limit && state.progress.has_unrequested();
+            if !wants_fetch {
+                slot_requests.clear();
+            } else if slot_requests.is_empty() {
+                slot_requests.push(self.storage.inner.fetch_slots.acquire(self.source.repository));
             }
 
             if !state.progress.is_troubled() {
@@ -204,6 +218,12 @@ impl VolumeFiller {
                     }
                     Err(reason) => state.on_failed(&range, reason),
                 },
+                // The range is chosen only now: the guest would wait for one that was taken, and so for the slot.
+                Some(slot) = slot_requests.next() => {
+                    if let Some(range) = state.progress.next_in_background() {
+                        fetches.push(self.fetch(range, Some(slot)));
+                    }
+                }
                 Some(_) = pauses.next() => {}
                 Some(is_writer) = records.next() => if !is_writer? { break },
                 changed = blocked.changed() => if changed.is_err() { break },
@@ -214,8 +234,13 @@ impl VolumeFiller {
     }
 
     /// Copies a range into the volume, and returns the bytes that count against the bandwidth limit. A failure has no
-    /// reason if the volume is stopping or migrating.
-    async fn fetch(&self, range: Range<u64>, is_background: bool) -> (Range<u64>, Result<u64, Option<String>>) {
+    /// reason if the volume is stopping or migrating. Only a background fetch has a `slot`.
+    async fn fetch(
+        &self,
+        range: Range<u64>,
+        slot: Option<OwnedSemaphorePermit>,
+    ) -> (Range<u64>, Result<u64, Option<String>>) {
+        let is_background = slot.is_some();
         let copy = async {
             let segments = self.storage.inner.backups.read(&self.source, range.clone()).await;
             let segments = segments.map_err(|error| Some(error_chain(&*error)))?;

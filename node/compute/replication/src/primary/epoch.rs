@@ -362,7 +362,7 @@ impl PrimarySession {
         let checksums = self.verifier.next_slice(&*memory);
 
         // The secondary buffers an epoch until it is complete, and has no room for a larger one.
-        if set.len() * PAGE_BYTES as u64 > STAGED_BYTES_MAX as u64 {
+        if set.len() * PAGE_BYTES as u64 > STAGED_BYTES_MAX {
             return Err(ReplicationError::EpochTooLarge(set.len()));
         }
         if set.len() > BUFFER_PAGES_MAX {

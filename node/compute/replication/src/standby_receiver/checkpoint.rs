@@ -22,7 +22,7 @@ use super::{ReplicationSinkSession, paused_since};
 use crate::{
     ConsoleLog, GuestResult, PagedMemory, ReplicatedGuestError, ReplicationError, Result,
     control_stream::send_message,
-    epoch_staging::{EpochStagedMemory, STAGED_BYTES_MAX, StagedEpoch},
+    epoch_staging::{EpochStagedMemory, StagedEpoch},
     memory_verification,
 };
 
@@ -125,11 +125,7 @@ impl SecondaryCheckpoint {
         let pages = staging.take();
         let Some(deferred) = &mut self.deferred_epochs else { return self.apply(staging, [pages]) };
 
-        // Epochs keep coming during the trial, so a slow one must not use up this node's memory.
-        let deferred_bytes: usize = deferred.iter().map(StagedEpoch::bytes).sum();
-        if deferred_bytes + pages.bytes() > STAGED_BYTES_MAX {
-            return Err(ReplicationError::TrialOverflow);
-        }
+        // They still count against the limit of `staging`, so a slow trial cannot use up this node's memory.
         deferred.push(pages);
         Ok(())
     }

@@ -69,6 +69,10 @@ metrics! {
     FAILOVER_OUTAGE = Gauge "pollux_failover_outage_seconds" ["kind"] "Duration of that VM's outage.";
     FAULT_ON_PURPOSE = Gauge "pollux_fault_on_purpose" ["node"] "1 while a node of the cluster has an injected fault.";
     QEMU_PROCESSES = Gauge "pollux_qemu_processes" [""] "QEMU processes on this node, including standbys.";
+    MEMORY_BUDGET = Gauge "pollux_memory_budget_bytes" [""] "The memory budget of this node's daemon.";
+    MEMORY_RESERVED = Gauge "pollux_memory_reserved_bytes" [""] "The part of that budget that is reserved: the base share, and the shares of lockstep pairs.";
+    MEMORY_USED = Gauge "pollux_memory_used_bytes" [""] "Anonymous memory that the daemon uses. Guest memory is not part of it.";
+    RESTORES_WAITING = Gauge "pollux_restores_waiting" [""] "Volumes whose restore waits for others on this node to free a buffer.";
 
     MOVES_STARTED = Counter "pollux_moves_started_total" [""] "Accepted migrations from this node.";
     MOVES_ENDED = Counter "pollux_moves_ended_total" ["result"] "Finished migrations from this node.";

@@ -11,9 +11,10 @@ use pollux_wire::limits::PAGE_BYTES;
 
 use super::{
     BUILD_INFO, CONNECTIONS, ELECTIONS, FAILOVER_OUTAGE, FAILOVER_PROVEN, FAULT_ON_PURPOSE, GATE_BYTES, GATE_FRAMES,
-    HAS_LEADER, INCARNATION, IS_LEADER, LOG_FREE, LOG_INDEX, LOG_WRITABLE, MOVE_DIRTY, MOVE_PENDING, MOVE_RATE,
-    MOVES_UNDER_WAY, PANICS, PEERS, QEMU_PROCESSES, REFUSALS, SERVED, SPURIOUS_ELECTIONS, TERM, TERMS, TOUCHED, VMS,
-    VMS_AT_RISK, VMS_FAILING, VMS_HERE, VMS_PROTECTED, VMS_UNPROTECTED, VOLUMES, VOTERS,
+    HAS_LEADER, INCARNATION, IS_LEADER, LOG_FREE, LOG_INDEX, LOG_WRITABLE, MEMORY_BUDGET, MEMORY_RESERVED, MEMORY_USED,
+    MOVE_DIRTY, MOVE_PENDING, MOVE_RATE, MOVES_UNDER_WAY, PANICS, PEERS, QEMU_PROCESSES, REFUSALS, RESTORES_WAITING,
+    SERVED, SPURIOUS_ELECTIONS, TERM, TERMS, TOUCHED, VMS, VMS_AT_RISK, VMS_FAILING, VMS_HERE, VMS_PROTECTED,
+    VMS_UNPROTECTED, VOLUMES, VOTERS,
     per_object::{self, PoolMetricsSample, VolumeMetricsSample},
 };
 
@@ -49,6 +50,11 @@ pub(crate) struct MetricsSample {
     /// Whether each node has an injected fault, by name.
     pub(crate) injected_faults: BTreeMap<String, bool>,
     pub(crate) machines: u64,
+    pub(crate) memory_budget_bytes: u64,
+    pub(crate) memory_reserved_bytes: u64,
+    /// The daemon's anonymous memory.
+    pub(crate) memory_used_bytes: u64,
+    pub(crate) waiting_restores: u64,
     /// Unfinished migrations from this node.
     pub(crate) active_migrations: u64,
     /// The progress of those that have begun.
@@ -136,6 +142,10 @@ impl MetricsSample {
             ::metrics::gauge!(VMS_UNPROTECTED, "period" => period).set(float(ms) / 1000.0);
         }
         gauge(QEMU_PROCESSES, self.machines);
+        gauge(MEMORY_BUDGET, self.memory_budget_bytes);
+        gauge(MEMORY_RESERVED, self.memory_reserved_bytes);
+        gauge(MEMORY_USED, self.memory_used_bytes);
+        gauge(RESTORES_WAITING, self.waiting_restores);
     }
 
     /// Publishes, for each protection mode, its VMs and its last failover (0 if none), and each node's injected fault.

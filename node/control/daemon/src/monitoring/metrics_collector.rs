@@ -69,6 +69,7 @@ async fn collect(service: &MonitoringService) -> MetricsSample {
         version: env!("CARGO_PKG_VERSION").into(),
         frames: service.local.hypervisor.frame_counters().await,
         machines: service.local.hypervisor.machine_count() as u64,
+        memory_used_bytes: anonymous_bytes().await.unwrap_or_default(),
         link: service.peers.endpoint.counters(),
         active_migrations: metrics::migrations_from(&state, me).filter(|(_, ended)| ended.is_none()).count() as u64,
         raft: raft_sample(&status),
@@ -78,6 +79,9 @@ async fn collect(service: &MonitoringService) -> MetricsSample {
         sample.qemu.clone_from(&node.capabilities.qemu);
         sample.accelerator.clone_from(&node.capabilities.accelerator);
         sample.incarnation = node.incarnation.0;
+        let budget = state.memory_budget(node);
+        sample.memory_budget_bytes = budget.total_mib << 20;
+        sample.memory_reserved_bytes = budget.reserved_mib << 20;
     }
 
     sample_failovers(&state, &mut sample);
@@ -99,6 +103,14 @@ async fn collect(service: &MonitoringService) -> MetricsSample {
         sample.peers.insert(label, connected);
     }
     sample
+}
+
+/// The resident anonymous memory of this process.
+async fn anonymous_bytes() -> Option<u64> {
+    let status = tokio::fs::read_to_string("/proc/self/status").await.ok()?;
+    let value = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
+    let kib: u64 = value.trim().strip_suffix(" kB")?.parse().ok()?;
+    Some(kib << 10)
 }
 
 fn raft_sample(status: &ConsensusStatus) -> RaftMetricsSample {

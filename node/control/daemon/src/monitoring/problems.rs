@@ -9,7 +9,7 @@ use pollux_api::{NodeHealthView, NodeRole, NodeView, Problem, ProblemCode, RaftL
 use pollux_raft::ConsensusStatus;
 use pollux_stamps::host_ms;
 use pollux_state::{
-    ClusterState, UnixMs,
+    ClusterState, Refusal, UnixMs,
     ha_settings::HaSuspension,
     id::{NodeId, VmId},
     placement::{VmScheduler, candidate_has_replicas},
@@ -208,6 +208,12 @@ fn risk_reason(state: &ClusterState, vm: &Vm) -> (String, &'static str) {
     }
     if let Some(node) = vm.pair.as_ref().and_then(|pair| state.name_of(pair.secondary.node)) {
         return (format!("the copy to {node} is not complete"), "wait: it is protected once the copy is complete");
+    }
+
+    if let Err(Refusal::MemoryBudgetExceeded { node, .. }) = state.check_any_pair_fits(vm) {
+        let hint = "`pollux vm protect VM lockstep --dry-run` shows the budget that it needs, and \
+                    `pollux node set NODE --memory-budget SIZE` sets it";
+        return (format!("the memory budget of {node} has no room for another pair"), hint);
     }
 
     // The VM has no secondary. The cluster finds one by itself only if a suitable node has the VM's volumes.

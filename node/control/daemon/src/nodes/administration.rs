@@ -1,8 +1,8 @@
-//! Shows nodes, drains them, and sets their labels and racks.
+//! Shows nodes, drains them, and sets their labels, racks and memory budgets.
 
 use std::collections::BTreeSet;
 
-use pollux_api::{ApiError, DrainNode, NodeView, SetNodeLabelsRequest, SetNodeRack};
+use pollux_api::{ApiError, DrainNode, NodeView, SetMemoryBudget, SetNodeLabelsRequest, SetNodeRack};
 use pollux_state::{Command, id::VmId, node::DrainSpec};
 
 use crate::{
@@ -65,6 +65,12 @@ impl NodeService {
     pub(crate) async fn label_node(&self, name: &str, request: SetNodeLabelsRequest) -> Result<NodeView, ApiError> {
         let node = find_node(&*self.cluster.current_state().await, name)?.id;
         self.cluster.propose(Command::LabelNode { node, labels: request.labels.into_iter().collect() }).await?;
+        self.node(name).await
+    }
+
+    pub(crate) async fn set_memory_budget(&self, name: &str, request: SetMemoryBudget) -> Result<NodeView, ApiError> {
+        let node = find_node(&*self.cluster.current_state().await, name)?.id;
+        self.cluster.propose(Command::SetMemoryBudget { node, mib: request.mib }).await?;
         self.node(name).await
     }
 

@@ -30,6 +30,7 @@ pub(crate) async fn collect_metrics(local: &LocalRuntime, state: &ClusterState, 
         }
     }
 
+    sample.waiting_restores = local.volumes().map(NodeStorage::waiting_restores).unwrap_or_default();
     for usage in local_usage(local).await {
         if let Some(pool) = state.pools.get(&usage.pool) {
             sample.pools.push(PoolMetricsSample { name: pool.name.clone(), space: usage.space.ok() });

@@ -81,6 +81,11 @@ impl MigrationPreflightChecker<'_> {
         // `to` needs no free memory if the VM stays stopped, or if it is the secondary and so has that memory already.
         let needs_no_memory = vm.phase.owner().is_none() || self.state.migration_swaps_roles(vm, to.id);
         found.extend(host_blockers.into_iter().filter(|blocker| !needs_no_memory || blocker.about != "memory"));
+        if vm.pair.is_some()
+            && let Err(refusal) = self.state.check_pair_share(vm, to.id)
+        {
+            found.push(Blocker::new("memory", refusal.to_string()));
+        }
         found
     }
 
@@ -432,6 +437,7 @@ mod tests {
             drain: None,
             witness: false,
             rack: None,
+            memory_budget_mib: None,
             lost_uplinks: Default::default(),
             uplinked_bridges: Default::default(),
             links: Default::default(),

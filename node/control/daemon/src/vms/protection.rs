@@ -10,6 +10,7 @@ use pollux_state::{
 };
 
 use crate::{
+    api_errors::refusal_error,
     name_lookup::{find_host, find_vm},
     peers::rpc::ask,
     services::VmService,
@@ -20,7 +21,7 @@ impl VmService {
     /// Sets a VM's protection mode and its lockstep settings.
     pub(crate) async fn protect_vm(&self, name: &str, request: SetVmProtectionRequest) -> Result<VmView, ApiError> {
         let state = self.cluster.current_state().await;
-        let vm = find_vm(&state, name)?.id;
+        let vm = find_vm(&state, name)?;
         let preferred_secondary =
             request.preferred_secondary.as_deref().map(|name| find_host(&state, name).map(|node| node.id));
         let preferred_secondary = preferred_secondary.transpose()?;
@@ -28,6 +29,11 @@ impl VmService {
         let SetVmProtectionRequest { max_latency_ms, max_held_back_percent, .. } = request;
         let policy =
             LockstepPolicy { max_latency_ms, max_throttle_percent: max_held_back_percent, preferred_secondary };
+        // The leader would try forever, and the client wait until its timeout.
+        if protection == Protection::Lockstep && vm.phase.owner().is_some() && vm.pair.is_none() {
+            state.check_any_pair_fits(vm).map_err(|refusal| refusal_error(&refusal))?;
+        }
+        let vm = vm.id;
         self.cluster.propose(VmCommand::SetProtection { vm, protection, policy }.into()).await?;
         // The owner ends an existing pair after this entry. The wait keeps the user's next request from racing with
         // that.

@@ -35,6 +35,9 @@ pub(crate) async fn secondary_blockers(checker: MigrationPreflightChecker<'_>, v
     if let Some(volume) = checker.state.unsynced_volume_on(&vm.spec, on.id) {
         found.push(Blocker::new("volume", format!("{} has no in-sync replica of volume {}", on.name, volume.name)));
     }
+    if let Err(refusal) = checker.state.check_pair_shares(vm, on.id) {
+        found.push(Blocker::new("memory", refusal.to_string()));
+    }
     found
 }
 
@@ -49,7 +52,7 @@ pub(crate) async fn plan_replacement<'a>(
     let lacking =
         placement::secondary_candidates(state, vm).into_iter().filter(|node| !state.has_replicas_on(&vm.spec, node.id));
     for node in lacking.take(TARGETS_MAX).collect::<Vec<_>>() {
-        if checker.host_blockers(vm, node).await.is_empty() {
+        if state.check_pair_shares(vm, node.id).is_ok() && checker.host_blockers(vm, node).await.is_empty() {
             let plan = storage::plan_for_secondary(peers, state, vm, from, node.id).await;
             if plan.blockers.is_empty() {
                 return Some((node, plan.migrations));

@@ -50,6 +50,11 @@ impl RestoreProgress {
         Some(run)
     }
 
+    /// True if [`Self::next_in_background`] has a range.
+    pub(super) fn has_unrequested(&self) -> bool {
+        !self.unrequested.is_empty()
+    }
+
     /// Takes the next range that nobody waits for.
     pub(super) fn next_in_background(&mut self) -> Option<Range<u64>> {
         let next = |from| self.unrequested.next_run(from, FETCH_BYTES_MAX);

@@ -104,6 +104,7 @@ pub(super) fn all_inputs() -> Vec<CompatTestInputObject> {
         input::<SetClusterSettings>("set-settings"),
         input::<AddNodeLink>("add-link"),
         input::<SetNodeRack>("set-rack"),
+        input::<SetMemoryBudget>("set-memory-budget"),
         input::<MigrateVm>("migrate-vm"),
         input::<MoveVolume>("move-volume"),
         input::<SetVmAffinity>("place-vm"),

@@ -67,6 +67,7 @@ pub(super) const ROUTES: &[(&str, &str, &str)] = &[
     ("POST /v1/nodes/{name}/remove", "remove-node", "removed-node"),
     ("POST /v1/nodes/{name}/links", "add-link", "node"),
     ("POST /v1/nodes/{name}/rack", "set-rack", "node"),
+    ("POST /v1/nodes/{name}/memory-budget", "set-memory-budget", "node"),
     ("POST /v1/notifications", "add-channel", "channel"),
     ("POST /v1/notifications/{name}/test", "", "channel"),
     ("POST /v1/operations/{id}/cancel", "", "operation"),
