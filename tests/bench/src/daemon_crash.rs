@@ -88,7 +88,8 @@ fn fill_host(testbed: &BenchTestbed, host: &str, count: u8) -> Result<Vec<IdleGu
     };
     let guests: Vec<IdleGuest> = (0..count).map(guest).collect();
 
-    for group in guests.chunks(BOOTS_AT_ONCE) {
+    for (number, group) in guests.chunks(BOOTS_AT_ONCE).enumerate() {
+        eprintln!("bench: {} of {count} guests run", number * BOOTS_AT_ONCE);
         for IdleGuest { name, address } in group {
             testbed.pollux(&["volume", "create", name, "--size", "16M", "--pool", &pools[0], "--pool", &pools[1]])?;
             let append = format!("console=ttyS0 quiet no_timer_check pollux.ip={}/24", address.ip());

@@ -244,7 +244,7 @@ impl VmService {
             return self.vm_view_by_name(name).await;
         }
         let request = SetVmProtectionRequest { protection, ..SetVmProtectionRequest::default() };
-        self.protect_vm(name, request).await.map_err(|mut error| {
+        self.set_protection(name, request).await.map_err(|mut error| {
             error.message = format!("VM {name} was created, but is not protected: {}", error.message);
             let kind = if protection == pollux_api::Protection::Restart { "restart" } else { "lockstep" };
             error.vm(name).hint(format!("try again with `pollux vm protect {name} {kind}`"))
