@@ -84,6 +84,14 @@ fn rescuer(cluster: &TestCluster, node: &str) -> Option<Pid> {
     processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).find(is_rescuer).map(Pid::from_raw)
 }
 
+/// Kills a node's daemon and the rescuer of its only machine, which is left running.
+pub(crate) fn crash_without_rescuer(cluster: &TestCluster, node: &str) {
+    // A daemon that is stopped cannot replace the rescuer.
+    cluster.lab().pause(node, false).expect("it runs");
+    kill(rescuer(cluster, node).expect("it has one"), Signal::SIGKILL).expect("it can be killed");
+    cluster.crash(node);
+}
+
 #[test]
 fn guest_survives_a_crash_of_its_daemon_but_not_without_its_rescuer() {
     let (cluster, guest, boot) = start_with_writing_guest(&["n1", "n2"]);
@@ -99,10 +107,9 @@ fn guest_survives_a_crash_of_its_daemon_but_not_without_its_rescuer() {
     assert!(cluster.run("n2", "vm log web").out.contains("pollux-guest ready"), "its console output is kept too");
     cluster.wait_in_sync("n2", "data", &["n1", "n2"]);
 
-    // The control. A daemon that is stopped cannot replace the rescuer.
-    cluster.lab().pause("n1", false).expect("it runs");
-    kill(rescuer(&cluster, "n1").expect("it has one"), Signal::SIGKILL).expect("it can be killed");
-    crash_and_restart(&cluster, "n1");
+    // The control.
+    crash_without_rescuer(&cluster, "n1");
+    cluster.start_node("n1");
     wait_event(&cluster, "VM web could not be saved when the daemon of n1 crashed: its rescuer was killed too");
     wait_event(&cluster, "VM web starts again after a restart of the daemon");
     wait_for("the old QEMU to be replaced", SETTLE, || cluster.check_vm_count("n1", 1));

@@ -54,7 +54,7 @@ fn leftover_processes_are_killed_before_vm_restarts() {
         let members = fs::read_to_string(group.join("cgroup.procs")).map_err(|error| error.to_string())?;
         if members.lines().any(|line| line == runaway.id().to_string()) { Ok(()) } else { Err(members) }
     });
-    cluster.kill("n1");
+    crate::daemon_crash::crash_without_rescuer(&cluster, "n1");
     assert!(is_running(runaway.id()), "the control: the daemon's death alone does not end it");
     cluster.start_node("n1");
 
