@@ -70,7 +70,8 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        self.run("! mountpoint --quiet mount || umount --lazy mount; losetup --detach $DEVICE");
+        // `mountpoint` cannot tell: it fails on a file system that has shut down.
+        self.run("umount --lazy mount 2> /dev/null || true; losetup --detach $DEVICE");
     }
 }
 
