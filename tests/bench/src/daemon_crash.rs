@@ -76,7 +76,7 @@ fn crash(lab: &Lab, host: &str) -> Result<()> {
     Ok(())
 }
 
-/// Boots this many small guests on `host`, each with a disk that is mirrored to a second node.
+/// Boots this many small guests on `host`, each with a disk that is mirrored to another node.
 fn fill_host(testbed: &BenchTestbed, host: &str, count: u8) -> Result<Vec<IdleGuest>> {
     eprintln!("bench: booting {count} guests on {host}");
     let kernel = testbed.programs.kernel.to_string_lossy();
