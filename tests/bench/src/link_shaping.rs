@@ -16,6 +16,12 @@ pub struct LinkShaping {
 }
 
 impl LinkShaping {
+    /// Links of this rate, with the standard MTU.
+    #[must_use]
+    pub fn limited_to(mbit: u32) -> Self {
+        Self { link_mbit: Some(mbit), link_mtu: None }
+    }
+
     /// Shapes the links of these nodes. An existing connection between daemons keeps its datagram size.
     ///
     /// # Errors

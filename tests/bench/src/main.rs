@@ -6,6 +6,7 @@
 //! process cleans up if this one is killed ([`pollux_chaos::lab::teardown_watchdog`]).
 
 mod backup;
+mod ceiling;
 mod compared_migrators;
 mod comparison;
 mod cpu_load_generator;
@@ -18,6 +19,7 @@ mod disk_server;
 mod failover;
 mod guest_speed;
 mod ha_restart;
+mod interference;
 mod lockstep;
 mod lockstep_resync;
 mod migrate;
@@ -60,6 +62,10 @@ struct BenchCli {
 enum BenchSubcommand {
     /// Migrates the same guest with Pollux, QEMU's pre-copy over TCP, and QEMU's multifd over TLS.
     Migrate(migrate::MigrationBenchOptions),
+    /// Profiles a migration and a rebuild, and reports the throughput that their busiest serial work allows.
+    Ceiling(ceiling::CeilingBenchOptions),
+    /// Measures a guest's mirrored writes while another VM migrates over the same link.
+    Interference(interference::InterferenceBenchOptions),
     /// Migrates the disk of a writing guest with Pollux and with QEMU's mirror job.
     StorageMove(storage_move::StorageMoveBenchOptions),
     /// Measures the memory and the disk of the same guest under Pollux, and in a QEMU as libvirt starts it.
@@ -147,6 +153,14 @@ fn measure(bench: BenchSubcommand, workspace: &BenchWorkspace) -> Result<BenchRe
         BenchSubcommand::Migrate(options) => {
             let all = migrate::run(&testbed()?, &options)?;
             BenchReport::new(&comparison::rows(&all), migration_report::table(&all), migration_report::verdicts(&all))
+        }
+        BenchSubcommand::Ceiling(options) => {
+            let rows = ceiling::run(&testbed()?, &options)?;
+            BenchReport::new(&rows, self_healing::table(&rows), ceiling::verdicts(&rows))
+        }
+        BenchSubcommand::Interference(options) => {
+            let rows = interference::run(&testbed()?, &options)?;
+            BenchReport::new(&rows, self_healing::table(&rows), interference::verdicts(&rows))
         }
         BenchSubcommand::StorageMove(options) => {
             let all = storage_move::run(&testbed()?, &options)?;

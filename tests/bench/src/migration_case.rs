@@ -9,6 +9,8 @@ use crate::testbed::BenchTestbed;
 
 /// Longest wait for the guest to fill or to check its memory.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(180);
+/// The random data in the memory of that case, in MiB.
+pub(crate) const RANDOM_MIB: u64 = 768;
 
 /// A guest to migrate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -39,18 +41,18 @@ impl MigrationCase {
     }
 
     /// The line-protocol requests that prepare the booted guest.
-    fn requests(self) -> &'static [&'static str] {
+    fn requests(self) -> Vec<String> {
         match self {
-            Self::Idle => &[],
-            Self::Dirty50 => &["FILL 512 text", "DIRTY 512 50"],
-            Self::Random => &["FILL 768 random"],
+            Self::Idle => Vec::new(),
+            Self::Dirty50 => vec!["FILL 512 text".to_owned(), "DIRTY 512 50".to_owned()],
+            Self::Random => vec![format!("FILL {RANDOM_MIB} random")],
         }
     }
 
     /// Starts the workload, and returns once it runs.
     pub(crate) fn prepare(self, testbed: &BenchTestbed) -> Result<()> {
         for request in self.requests() {
-            testbed.request_ok(request, RESPONSE_TIMEOUT)?;
+            testbed.request_ok(&request, RESPONSE_TIMEOUT)?;
         }
         Ok(())
     }

@@ -5,7 +5,7 @@
 //! A B), so that background noise affects all equally.
 
 mod host_write_baseline;
-mod image;
+pub(crate) mod image;
 mod pollux_volume_move;
 mod qemu_block_mirror;
 mod rebuild;
@@ -23,7 +23,7 @@ use pollux_bench::LinkShaping;
 
 use self::{host_write_baseline::NoisyNeighbour, qemu_block_mirror::QemuStorageBenchVm, stats::StorageMoveSample};
 pub(crate) use self::{
-    rebuild::compare_rebuild,
+    rebuild::{compare_rebuild, start_degraded_vm},
     stats::{table, verdicts},
 };
 use crate::{
@@ -96,7 +96,7 @@ impl BenchedDiskMoveSystem {
 }
 
 /// A guest with its disk.
-trait BenchDiskMigrator {
+pub(crate) trait BenchDiskMigrator {
     /// Migrates the disk from source to target and waits for completion. Returns the time until both were in sync.
     fn migrate_disk(&mut self) -> Result<Duration>;
 
@@ -187,15 +187,15 @@ fn measure(testbed: &BenchTestbed, mut guest: Box<dyn BenchDiskMigrator + '_>, r
 
 /// The guest's disk statistics.
 #[derive(Debug, Clone, Copy)]
-struct GuestDiskStats {
-    writes: u64,
-    errors: u64,
+pub(crate) struct GuestDiskStats {
+    pub(crate) writes: u64,
+    pub(crate) errors: u64,
     longest_ms: u64,
-    p99_us: u64,
+    pub(crate) p99_us: u64,
 }
 
 impl GuestDiskStats {
-    fn parse(line: &str) -> Result<Self> {
+    pub(crate) fn parse(line: &str) -> Result<Self> {
         let words: Vec<&str> = line.split_whitespace().collect();
         let number = |name: &str| {
             let at = words.iter().position(|word| *word == name).with_context(|| format!("no {name} in {line:?}"))?;

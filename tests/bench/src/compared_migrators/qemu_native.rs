@@ -11,15 +11,14 @@ use super::{
     qemu_process::{StandaloneQemuProcess, create_tap, delete_tap},
 };
 use crate::{
-    cpu_load_generator::cpu_count,
     migration_case::MigrationCase,
     testbed::{BenchTestbed, node_address},
 };
 
 /// Port of the target, on the network between the nodes.
 const PORT: u16 = 4444;
-/// Connections that carry pages with multifd: one for each processor, within these.
-const CHANNELS: std::ops::RangeInclusive<usize> = 2..=8;
+/// Connections that carry pages with multifd: as many as Pollux has.
+const CHANNELS: u32 = 4;
 /// Bytes per second: as fast as it goes.
 const BANDWIDTH_MAX: i64 = i64::MAX;
 /// Timeout of a migration.
@@ -115,7 +114,7 @@ fn setup(transport: QemuMigrationTransport, role: QemuMigrationRole) -> Vec<(&'s
     let mut parameters = json!({ "max-bandwidth": BANDWIDTH_MAX, "downtime-limit": DOWNTIME_BUDGET_MS });
     if transport == QemuMigrationTransport::MultifdTls {
         capabilities.push(on("multifd"));
-        parameters["multifd-channels"] = cpu_count().clamp(*CHANNELS.start(), *CHANNELS.end()).into();
+        parameters["multifd-channels"] = CHANNELS.into();
         parameters["tls-creds"] = "tls".into();
         if role == QemuMigrationRole::Source {
             parameters["tls-hostname"] = certificates::HOSTNAME.into();

@@ -11,7 +11,7 @@ pub(super) const DATA_OFFSET: u64 = 32 << 20;
 const DATA_BYTES: u64 = STRIDE_BYTES / 4;
 const CHUNK_BYTES: usize = 1 << 20;
 
-pub(super) fn create(path: &Path, size: u64) -> io::Result<()> {
+pub(crate) fn create(path: &Path, size: u64) -> io::Result<()> {
     let file = File::create(path)?;
     file.set_len(size)?;
     let mut random = RandomData::START;

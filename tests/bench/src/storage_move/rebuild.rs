@@ -1,6 +1,6 @@
 //! A rebuild beside `volume move`, of the same disk under the same guest.
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use pollux_bench::{BenchRow, median};
@@ -72,6 +72,15 @@ impl BenchDiskMigrator for RebuildingVm<'_> {
     }
 }
 
+/// Starts a VM on a copy of `image`, and takes one of its two replicas away.
+pub(crate) fn start_degraded_vm<'a>(
+    testbed: &'a BenchTestbed,
+    image: &Path,
+) -> Result<Box<dyn BenchDiskMigrator + 'a>> {
+    let vm = PolluxStorageBenchVm::start(testbed, image, None)?;
+    Ok(Box::new(RebuildingVm::lose_replica(testbed, vm)?))
+}
+
 /// Times each from its command to its end, so the planner's delay counts against the rebuild.
 pub(crate) fn compare_rebuild(testbed: &BenchTestbed, runs: u32, size_mib: u64) -> Result<Vec<BenchRow>> {
     let image = testbed.files.join("image");
@@ -81,10 +90,8 @@ pub(crate) fn compare_rebuild(testbed: &BenchTestbed, runs: u32, size_mib: u64) 
     let mut rebuilds = Vec::new();
     let mut moves = Vec::new();
     for run in 1..=runs {
-        let start = || PolluxStorageBenchVm::start(testbed, &image, None);
-        let degraded = RebuildingVm::lose_replica(testbed, start()?)?;
-        let rebuilt = measure(testbed, Box::new(degraded), RATE)?;
-        let moved = measure(testbed, Box::new(start()?), RATE)?;
+        let rebuilt = measure(testbed, start_degraded_vm(testbed, &image)?, RATE)?;
+        let moved = measure(testbed, Box::new(PolluxStorageBenchVm::start(testbed, &image, None)?), RATE)?;
         eprintln!("bench: {run}/{runs} rebuild     {rebuilt}\nbench: {run}/{runs} volume move {moved}");
         rebuilds.push(rebuilt);
         moves.push(moved);
