@@ -74,6 +74,7 @@ fn config(socket: &Path, verb: NodeRunArgs) -> DaemonRunConfig {
         }),
         users: QemuUidRange { first, count: last - first + 1 },
         ioeventfd: verb.ioeventfd,
+        numa: verb.numa,
         direct_io: verb.direct_io,
         // This path names the running program even after an upgrade has replaced its file.
         backup_worker: daemon::WorkerProgram { path: "/proc/self/exe".into(), memory_bytes: verb.backup_memory },

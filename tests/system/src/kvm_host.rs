@@ -12,10 +12,25 @@ pub fn under_kvm(body: impl FnOnce()) {
     if pollux_lab::has_kvm() {
         return body();
     }
+    run_again_on_emulated_host(&[]);
+}
+
+/// Runs the calling test's `body` on a host with KVM and two NUMA nodes, each with one CPU and 2 GiB.
+///
+/// # Panics
+/// If the test fails.
+pub fn on_numa_host(body: impl FnOnce()) {
+    if env::var_os("POLLUX_EMULATED_HOST").is_some() {
+        return body();
+    }
+    run_again_on_emulated_host(&["--numa"]);
+}
+
+fn run_again_on_emulated_host(options: &[&str]) {
     let _built = guest_image::TestGuestBootFiles::build();
     let test = thread::current().name().expect("a test runs in a thread with its name").to_owned();
     let mut host = Command::new(guest_image::repository().join("deploy/kvm-host"));
-    host.arg(env::current_exe().expect("a test knows its own path"));
+    host.args(options).arg(env::current_exe().expect("a test knows its own path"));
     assert_succeeds(host.args(["--exact", &test, "--include-ignored", "--nocapture"]));
 }
 

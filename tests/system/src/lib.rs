@@ -51,7 +51,7 @@ pub use cluster::{ADDRESS, TestCluster, built_binary};
 pub use fillable_pool::{FillableTestPool, SMALL_POOL};
 pub use guest_client::{COMMAND_TIMEOUT, TestGuestClient};
 pub use guest_image::assert_succeeds;
-pub use kvm_host::{check_systemd_unit, under_kvm};
+pub use kvm_host::{check_systemd_unit, on_numa_host, under_kvm};
 pub use migration_faults::{Failpoint, FailpointGuard};
 pub use pollux_chaos::cluster_status::cli_json;
 pub use storage::POOL;

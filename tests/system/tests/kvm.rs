@@ -1,9 +1,10 @@
 //! Linux guests under KVM, whose vCPUs, clock and page tables differ from those of TCG.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, fs, time::Duration};
 
 use pollux_system_tests::{
-    ADDRESS, OperationResultJson, SETTLE, TestCluster, TestGuestClient, exit, guest_image, tpm, under_kvm, wait_until,
+    ADDRESS, OperationResultJson, SETTLE, TestCluster, TestGuestClient, exit, guest_image, on_numa_host, tpm,
+    under_kvm, wait_until,
 };
 use serde_json::Value;
 
@@ -191,4 +192,49 @@ fn kvm_guest_with_hyper_v_and_tpm_fails_over() {
 #[ignore = "slow: deploy/test --all"]
 fn kvm_guest_grows_migrates_and_fails_over() {
     under_kvm(super::large_guests::grow_migrate_and_fail_over);
+}
+
+/// The CPUs on which the threads of a node's QEMU may run, and the policy of its guest's memory.
+fn numa_placement(cluster: &TestCluster, node: &str) -> (BTreeSet<String>, String) {
+    let process = format!("/proc/{}", cluster.qemu_pid(node));
+    let mut cpus = BTreeSet::new();
+    for thread in fs::read_dir(format!("{process}/task")).unwrap().flatten() {
+        // A thread may have ended meanwhile.
+        let status = fs::read_to_string(thread.path().join("status")).unwrap_or_default();
+        let field_of = |field| status.lines().find_map(|line| line.strip_prefix(field)).map(str::trim);
+        // KVM's own workers belong to the kernel.
+        if field_of("Name:").is_some_and(|name| !name.starts_with("kvm-")) {
+            cpus.extend(field_of("Cpus_allowed_list:").map(str::to_owned));
+        }
+    }
+    let maps = fs::read_to_string(format!("{process}/numa_maps")).unwrap();
+    let memory = maps.lines().find(|line| line.contains("memfd:") && line.contains("web")).expect("it maps the memory");
+    (cpus, memory.split(' ').nth(1).unwrap().to_owned())
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn kvm_guest_keeps_to_one_numa_node() {
+    on_numa_host(|| {
+        let cluster = TestCluster::start(2);
+        let on_node = |node: u8| (BTreeSet::from([node.to_string()]), format!("prefer:{node}"));
+        let _: Value = cluster.run("n1", "vm create first --memory 64M --node n1 --wait").json();
+        let _: Value = cluster.run("n1", "vm create web --memory 64M --node n1 --wait").json();
+        let _ = cluster.run("n1", "vm stop first --force").code(exit::OK);
+        let placed = numa_placement(&cluster, "n1");
+        assert!([on_node(0), on_node(1)].contains(&placed), "{placed:?}");
+
+        // A new guest would get the other node, as the first one did.
+        cluster.restart_keeping_guests("n1");
+        cluster.wait_running_on("n1");
+        assert_eq!(numa_placement(&cluster, "n1"), placed);
+
+        cluster.migrate("n1", "n2");
+        let migrated = numa_placement(&cluster, "n2");
+        assert!([on_node(0), on_node(1)].contains(&migrated) && migrated != placed, "{migrated:?}");
+
+        cluster.restart_with("n1", &["--numa", "off"]);
+        cluster.migrate("n2", "n1");
+        assert_eq!(numa_placement(&cluster, "n1"), (BTreeSet::from(["0-1".to_owned()]), "default".to_owned()));
+    });
 }

@@ -13,6 +13,7 @@ mod guest_agent_monitor;
 mod host_backend;
 mod kept_across_restart;
 mod nics;
+mod numa_placement;
 mod pause_resume;
 mod rescuer;
 mod retained_memory;
@@ -80,6 +81,7 @@ struct QemuMachineFactory {
     users: QemuUidRange,
     cgroups: Result<VmCgroupTree, CgroupError>,
     uefi: UefiImages,
+    numa: numa_placement::NumaPlacement,
     /// The options for virtio devices that the QEMU with this modification time knows.
     virtio: Mutex<Option<(Option<SystemTime>, VirtioOptions)>>,
     tasks: TaskTracker,
@@ -153,7 +155,7 @@ impl QemuGuestLauncher {
     /// from `users`. Each has a control group of its own in the one called `group`; processes that an earlier
     /// incarnation left there are ended. The UEFI firmware comes from the directory `firmware`, if it exists.
     /// Virtio devices have an `ioeventfd` or not; by default only under KVM, where a vCPU without it has to leave the
-    /// kernel.
+    /// kernel. With `numa`, each guest stays on one NUMA node if it fits.
     ///
     /// # Errors
     /// If the thread cannot be started.
@@ -163,6 +165,7 @@ impl QemuGuestLauncher {
         users: QemuUidRange,
         group: &str,
         ioeventfd: Option<bool>,
+        numa: bool,
     ) -> std::io::Result<Self> {
         let accelerator = if kvm_usable() { Accelerator::Kvm } else { Accelerator::Tcg };
         let cgroups = VmCgroupTree::open(group);
@@ -174,6 +177,7 @@ impl QemuGuestLauncher {
             users,
             cgroups,
             uefi: UefiImages::read(firmware),
+            numa: numa_placement::NumaPlacement::new(numa),
             virtio: Mutex::default(),
             tasks: TaskTracker::new(),
             collapsing: Mutex::default(),
@@ -247,6 +251,7 @@ impl QemuMachineFactory {
         memory: Arc<GuestMemory>,
         kept_state: Option<KeptDeviceState>,
     ) -> GuestResult<Arc<dyn Guest>> {
+        self.numa.place(&request.spec, &memory);
         let guest = match self.create_guest(&request, &memory).await {
             Ok(guest) => guest,
             Err(error) => {
@@ -485,6 +490,7 @@ impl QemuMachineFactory {
             role,
             identity: self.users.for_vm(request.vm),
             cgroup: supervision.cgroup_procs(),
+            host_cpus: self.numa.cpus(memory),
             rescue_monitor: rescue_monitor.map_err(error_context("its rescuer"))?,
             tracking: DirtyTrackingRequirement::Optional,
         };

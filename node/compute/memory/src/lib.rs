@@ -21,8 +21,10 @@ mod host_memory;
 mod huge_pages;
 mod kernel_version;
 mod memfd;
+mod numa;
 mod page_set;
 mod proc_maps;
+mod scan_speed;
 mod sys;
 mod xor;
 
@@ -33,7 +35,9 @@ pub use host_memory::HostMemory;
 pub use huge_pages::{HugePageCollapser, HugePageProgress, huge_pages_enabled};
 pub use kernel_version::KernelVersion;
 pub use memfd::{GUEST_BYTES_MAX, GuestMemory, GuestMemoryError};
+pub use numa::{NumaDemand, NumaNode};
 pub use page_set::PageSet;
+pub use scan_speed::{ScanSpeedError, scan_time_per_gib};
 pub use xor::xor_into;
 
 /// Size of a huge page, in bytes. QEMU must map the memory at a multiple of it.

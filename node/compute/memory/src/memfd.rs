@@ -144,6 +144,20 @@ impl GuestMemory {
         Ok(rustix::fs::fstat(self.fd())?.st_blocks.unsigned_abs() * 512)
     }
 
+    /// Takes all further pages from this NUMA node, unless it is full. The file keeps this, also for another daemon.
+    ///
+    /// # Errors
+    /// The node does not exist, or this process may not use it.
+    pub fn prefer_numa_node(&self, node: u32) -> io::Result<()> {
+        self.mapping().prefer_node(node)
+    }
+
+    /// The node that [`Self::prefer_numa_node`] has set.
+    #[must_use]
+    pub fn numa_node(&self) -> Option<u32> {
+        self.mapping().preferred_node()
+    }
+
     /// Copies one page out.
     ///
     /// # Panics

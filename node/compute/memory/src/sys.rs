@@ -1,5 +1,5 @@
 //! The unsafe part: a shared mapping copied by value only, the ioctls of userfaultfd and pagemap, and
-//! `process_madvise`.
+//! the system calls that rustix lacks.
 //!
 //! Layouts and request numbers are those of the kernel's `linux/userfaultfd.h` and `linux/fs.h` (Linux 6.7).
 #![allow(unsafe_code)]
@@ -17,6 +17,11 @@ use rustix::{
     ioctl::{Ioctl, IoctlOutput, Opcode, Updater, ioctl, opcode},
     mm::{Advice, MapFlags, ProtFlags},
 };
+
+/// A set of NUMA nodes, one bit for each that a kernel can have.
+type NodeMask = [u64; 16];
+/// The kernel takes one more than the number of bits.
+const NODE_MASK_LIMIT: libc::c_ulong = 16 * 64 + 1;
 
 /// A shared mapping of a file. Others write it at any time, so no reference into it is ever formed: bytes are copied.
 #[derive(Debug)]
@@ -66,6 +71,50 @@ impl SharedMapping {
             }
             self.length = rest;
         }
+    }
+
+    /// Makes the kernel take new pages of the file from this NUMA node while that has room, whoever causes them.
+    pub(crate) fn prefer_node(&self, node: u32) -> std::io::Result<()> {
+        let mut nodes = NodeMask::default();
+        *nodes.get_mut(node as usize / 64).ok_or(Errno::INVAL)? = 1 << (node % 64);
+        let mode = libc::c_long::from(libc::MPOL_PREFERRED);
+        let flags: libc::c_ulong = 0;
+        // SAFETY: the range is this mapping, of which no byte changes, and the kernel reads no more than the mask.
+        let result = unsafe {
+            libc::syscall(
+                libc::SYS_mbind,
+                self.start.as_ptr(),
+                self.length,
+                mode,
+                nodes.as_ptr(),
+                NODE_MASK_LIMIT,
+                flags,
+            )
+        };
+        if result == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
+    }
+
+    /// The node that [`Self::prefer_node`] has set for the file, in this process or another.
+    pub(crate) fn preferred_node(&self) -> Option<u32> {
+        const MPOL_F_ADDR: libc::c_ulong = 2;
+        let mut mode: libc::c_int = 0;
+        let mut nodes = NodeMask::default();
+        // SAFETY: the kernel writes only `mode` and the mask, and only looks up the address.
+        let result = unsafe {
+            let address = self.start.as_ptr();
+            libc::syscall(
+                libc::SYS_get_mempolicy,
+                &raw mut mode,
+                nodes.as_mut_ptr(),
+                NODE_MASK_LIMIT,
+                address,
+                MPOL_F_ADDR,
+            )
+        };
+        if result != 0 || mode != libc::MPOL_PREFERRED {
+            return None;
+        }
+        nodes.iter().zip(0..).find(|(bits, _)| **bits != 0).map(|(bits, word)| word * 64 + bits.trailing_zeros())
     }
 
     /// Copies bytes out.

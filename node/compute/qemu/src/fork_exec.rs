@@ -3,6 +3,7 @@
 //! Runs on the spawner's thread, which is the parent and the tracer of every QEMU.
 
 use std::{
+    collections::BTreeSet,
     ffi::OsString,
     io::{self, Read},
     os::fd::{OwnedFd, RawFd},
@@ -21,6 +22,7 @@ use rustix::{
     mount::{MountPropagationFlags, MoveMountFlags, mount_change, move_mount},
     pipe::PipeFlags,
     process::{PidfdFlags, Resource, Rlimit, Signal, setrlimit},
+    thread::{CpuSet, sched_setaffinity},
 };
 
 use crate::{
@@ -40,6 +42,8 @@ pub(crate) struct ForkExecRequest<'a> {
     pub(crate) descriptors: Vec<RawFd>,
     pub(crate) groups: Vec<Gid>,
     pub(crate) cgroup: Option<OwnedFd>,
+    /// The CPUs on which it may run. Empty: those of the daemon.
+    pub(crate) cpus: BTreeSet<usize>,
     /// A detached mount that becomes its `/tmp`, in a mount namespace of its own.
     pub(crate) tmp: Option<OwnedFd>,
     pub(crate) identity: Option<QemuProcessUser>,
@@ -61,6 +65,7 @@ impl<'a> ForkExecRequest<'a> {
             descriptors: Vec::new(),
             groups: Vec::new(),
             cgroup: None,
+            cpus: BTreeSet::new(),
             tmp: None,
             identity: None,
             threads: THREAD_OVERHEAD.into(),
@@ -103,7 +108,7 @@ pub(crate) fn execute(request: ForkExecRequest<'_>) -> Result<SpawnedQemuProcess
 /// preventing the start, which only optional tracing can.
 fn spawn(request: ForkExecRequest<'_>) -> Result<(Child, Option<PreExecStep>), QemuSpawnError> {
     let death_signal = request.death_signal();
-    let ForkExecRequest { binary, descriptors, groups, cgroup, tmp, identity, threads, tracking, .. } = request;
+    let ForkExecRequest { binary, descriptors, groups, cgroup, cpus, tmp, identity, threads, tracking, .. } = request;
     let name = request.name.to_owned();
     let failed = |step| QemuSpawnError::at_step(request.name, step);
     // `Command::spawn` reports only an error number. The child names the step that failed through this pipe.
@@ -119,6 +124,7 @@ fn spawn(request: ForkExecRequest<'_>) -> Result<(Child, Option<PreExecStep>), Q
         oom_score,
         groups,
         cgroup,
+        cpus: cpu_set(&cpus),
         tmp,
         identity,
         threads,
@@ -145,6 +151,12 @@ fn spawn(request: ForkExecRequest<'_>) -> Result<(Child, Option<PreExecStep>), Q
         Some((_, step)) => Err(QemuSpawnError::Step { name, step, source }),
         None => Err(QemuSpawnError::Exec { name, binary: binary.to_owned(), source }),
     }
+}
+
+fn cpu_set(cpus: &BTreeSet<usize>) -> Option<CpuSet> {
+    let mut set = CpuSet::new();
+    cpus.range(..CpuSet::MAX_CPU).for_each(|cpu| set.set(*cpu));
+    (set.count() > 0).then_some(set)
 }
 
 /// The step that the child has reported as failed, with its description. `None`: it reported none.
@@ -254,6 +266,7 @@ struct PreExecSetup {
     tmp: Option<OwnedFd>,
     groups: Vec<Gid>,
     cgroup: Option<OwnedFd>,
+    cpus: Option<CpuSet>,
     identity: Option<QemuProcessUser>,
     threads: u64,
     parent: rustix::process::Pid,
@@ -268,6 +281,10 @@ impl PreExecSetup {
         if let Some(procs) = &self.cgroup {
             // In `cgroup.procs`, 0 stands for the process that writes it.
             self.check(PreExecStep::Cgroup, rustix::io::write(procs, b"0"))?;
+        }
+        if let Some(cpus) = &self.cpus {
+            // This fails if all of them have gone offline. The guest is better off on the others than not started.
+            let _ = sched_setaffinity(None, cpus);
         }
         let opened = rustix::fs::open(c"/proc/self/oom_score_adj", OFlags::WRONLY, Mode::empty());
         self.check(PreExecStep::OomScore, opened.and_then(|file| rustix::io::write(file, self.oom_score.as_bytes())))?;

@@ -178,6 +178,8 @@ pub struct MachineConfig {
     pub identity: Option<QemuProcessUser>,
     /// The `cgroup.procs` file of the control group to join before anything of QEMU runs.
     pub cgroup: Option<PathBuf>,
+    /// The CPUs on which its threads may run. Empty: those of the daemon.
+    pub host_cpus: std::collections::BTreeSet<usize>,
     /// Requirement for dirty tracking.
     pub tracking: DirtyTrackingRequirement,
     /// QEMU's end of its rescuer's monitor ([`crate::RescueMailbox::post_monitor`]). With one, the process outlives the
@@ -629,6 +631,7 @@ mod tests {
             role,
             identity: None,
             cgroup: None,
+            host_cpus: Default::default(),
             tracking: DirtyTrackingRequirement::Off,
             rescue_monitor: None,
         }

@@ -205,6 +205,7 @@ fn start(launch: MachineConfig) -> Result<SpawnedQemuProcess, QemuSpawnError> {
         descriptors,
         groups: groups.into_iter().collect(),
         cgroup,
+        cpus: launch.host_cpus.clone(),
         identity: launch.identity,
         threads: u64::from(launch.hot_add.max_vcpus.unwrap_or(launch.vcpus).saturating_add(THREAD_OVERHEAD)),
         tracking: launch.tracking,

@@ -373,6 +373,7 @@ impl Drop for TestCluster {
 pub(crate) fn config(dir: PathBuf, socket: PathBuf) -> DaemonRunConfig {
     DaemonRunConfig {
         ioeventfd: None,
+        numa: true,
         direct_io: false,
         backup_worker: pollux_daemon::WorkerProgram {
             path: env!("CARGO_BIN_EXE_pollux").into(),

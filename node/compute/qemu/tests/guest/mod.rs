@@ -112,6 +112,7 @@ impl QemuFixture {
             role,
             identity: rustix::process::geteuid().is_root().then_some(NOBODY),
             cgroup: None,
+            host_cpus: Default::default(),
             tracking: DirtyTrackingRequirement::Required,
             rescue_monitor: None,
         }

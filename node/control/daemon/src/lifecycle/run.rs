@@ -85,6 +85,8 @@ pub struct DaemonRunConfig {
     pub users: QemuUidRange,
     /// Whether virtio devices use ioeventfd; `None`: chosen for the host.
     pub ioeventfd: Option<bool>,
+    /// Each guest stays on one NUMA node if it fits.
+    pub numa: bool,
     /// The control group that contains those of the VMs; each daemon needs its own. `None`: one named after the cluster
     /// and the node.
     pub cgroup: Option<String>,
@@ -122,8 +124,9 @@ async fn run_on_this_host(config: DaemonRunConfig) -> Result<(), DaemonRunError>
     let firmware = config.firmware.clone();
     let users = config.users;
     let ioeventfd = config.ioeventfd;
+    let numa = config.numa;
     let machines = move |group: &str| {
-        let launcher = QemuGuestLauncher::start(qemu, &firmware, users, group, ioeventfd)?;
+        let launcher = QemuGuestLauncher::start(qemu, &firmware, users, group, ioeventfd, numa)?;
         Ok(Arc::new(launcher) as Arc<dyn HostHypervisorBackend>)
     };
     tokio::select! {

@@ -33,7 +33,7 @@ const PROGRAMS: [(&str, &str, CheckState, &str); 5] = [
 pub async fn check(qemu: &Path, firmware: &Path) -> std::io::Result<Vec<CheckView>> {
     // A control group of its own keeps the check away from the VMs of a running daemon.
     let group = format!("pollux-check-{}", std::process::id());
-    let host = QemuGuestLauncher::start(qemu.to_owned(), firmware, QemuUidRange::default(), &group, None)?;
+    let host = QemuGuestLauncher::start(qemu.to_owned(), firmware, QemuUidRange::default(), &group, None, false)?;
     // `false` says that this host has no CA key, which is irrelevant here.
     let facts = host_info::gather(&host, false).await;
     // `false` asks for the firmware without Secure Boot.

@@ -108,6 +108,17 @@ pub struct NodeRunArgs {
         hide_possible_values = true
     )]
     pub ioeventfd: Option<bool>,
+    /// Keep the memory and the threads of each guest on one NUMA node of this host, if it fits: `on` or `off`.
+    #[arg(
+        long,
+        env = "POLLUX_NUMA",
+        value_name = "ON|OFF",
+        default_value = "on",
+        action = clap::ArgAction::Set,
+        value_parser = clap::builder::BoolishValueParser::new(),
+        hide_possible_values = true
+    )]
+    pub numa: bool,
     /// Grace period for guests when the daemon is stopped. VMs with restart protection migrate to other nodes; the
     /// others get an ACPI shutdown and start again with the next daemon. A second signal ends the wait.
     #[arg(
