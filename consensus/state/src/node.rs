@@ -179,6 +179,8 @@ const CPU_MODEL: &str = "cpu-model";
 const CPU_MITIGATIONS: &str = "cpu-guards";
 /// Key for other CPU flags beyond the x86-64 level.
 const CPU_FEATURES: &str = "cpu-features";
+/// Key for the named CPU models that guests can get.
+const GUEST_CPU_MODELS: &str = "guest-cpus";
 
 /// Key for the newest q35 machine type of its QEMU.
 const Q35: &str = "q35";
@@ -289,6 +291,18 @@ impl HostCapabilities {
     /// The CPU flags beyond its x86-64 level that guests can get, other than mitigations.
     pub fn cpu_features(&self) -> impl Iterator<Item = &str> {
         self.extra.get(CPU_FEATURES).into_iter().flat_map(|flags| flags.split_whitespace())
+    }
+
+    /// Records the named CPU models that guests can get, the oldest first.
+    #[must_use]
+    pub fn with_guest_cpu_models(mut self, models: &[&str]) -> Self {
+        self.extra.insert(GUEST_CPU_MODELS.into(), models.join(" "));
+        self
+    }
+
+    /// The named CPU models that guests can get, the oldest first; none without KVM.
+    pub fn guest_cpu_models(&self) -> impl Iterator<Item = &str> {
+        self.extra.get(GUEST_CPU_MODELS).into_iter().flat_map(|models| models.split_whitespace())
     }
 
     /// Records the machine type that its QEMU means by `q35`.

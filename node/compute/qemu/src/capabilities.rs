@@ -4,7 +4,7 @@
 //! a running daemon.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io::{self, Write},
     path::Path,
     process::Stdio,
@@ -21,6 +21,8 @@ use crate::{
 
 /// Time within which QEMU must answer.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The parts of AMD's nested virtualisation that the EPYC models name.
+const SVM_FEATURES: [&str; 4] = ["npt", "nrip-save", "svme-addr-chk", "vnmi"];
 
 /// QEMU could not be asked.
 #[derive(Debug, thiserror::Error)]
@@ -99,6 +101,8 @@ fn query_max_cpu() -> Value {
 pub struct QemuHardware {
     /// CPU flags, by QEMU's names. Under KVM they can be fewer than the host kernel lists.
     pub cpu_flags: BTreeSet<String>,
+    /// The CPU models that it knows, each with the features that this host lacks for it.
+    pub cpu_models: BTreeMap<String, Vec<String>>,
     /// The machine type behind the alias `q35`.
     pub q35: Option<String>,
 }
@@ -111,6 +115,7 @@ pub async fn available_hardware(binary: &Path, accelerator: Accelerator) -> Resu
     let commands = [
         json!({ "execute": "qmp_capabilities", "id": "greet" }),
         json!({ "execute": "query-machines", "id": "machines" }),
+        json!({ "execute": "query-cpu-definitions", "id": "cpus" }),
         query_max_cpu(),
     ];
     let replies = run_probe(binary, accelerator, &commands).await?;
@@ -120,6 +125,11 @@ pub async fn available_hardware(binary: &Path, accelerator: Accelerator) -> Resu
         && let Some(flags) = reply["return"]["model"]["props"].as_object()
     {
         hardware.cpu_flags = flags.iter().filter(|(_, value)| **value == true).map(|(name, _)| name.clone()).collect();
+    }
+    for model in returned_list(&replies, "cpus").into_iter().flatten() {
+        if let Some(name) = model["name"].as_str() {
+            hardware.cpu_models.insert(name.to_owned(), unavailable_features(model).collect());
+        }
     }
     if let Some(machines) = returned_list(&replies, "machines")
         && let Some(q35) = machines.iter().find(|machine| machine["alias"] == "q35")
@@ -153,6 +163,15 @@ fn virtio_options(replies: &[Value]) -> VirtioOptions {
     }
 }
 
+/// The features of a CPU model that the host lacks, from QEMU's definition of that model.
+fn unavailable_features(model: &Value) -> impl Iterator<Item = String> {
+    let features = model["unavailable-features"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    // QEMU lists `type` for a model of another kind of processor; the features say the same. It drops the parts of
+    // nested virtualisation that a host lacks, and guests use none of them unless they ask for it.
+    let is_nested = |feature: &str| feature.starts_with("vmx-") || SVM_FEATURES.contains(&feature);
+    features.filter(move |feature| *feature != "type" && !is_nested(feature)).map(str::to_owned)
+}
+
 /// Names the features of a model that the host lacks; the properties of `max` list all that it has.
 fn missing_features(
     known: Option<&Value>,
@@ -160,14 +179,7 @@ fn missing_features(
     model: &str,
     wanted: &[(String, bool)],
 ) -> Option<String> {
-    let mut missing: Vec<String> = known
-        .and_then(|known| known["unavailable-features"].as_array())
-        .into_iter()
-        .flatten()
-        .filter_map(|feature| feature.as_str().map(str::to_owned))
-        // QEMU lists `type` for a model of another kind of processor; the features say the same.
-        .filter(|feature| feature != "type")
-        .collect();
+    let mut missing: Vec<String> = known.into_iter().flat_map(unavailable_features).collect();
 
     for (name, is_on) in wanted {
         if *is_on && max.is_some_and(|max| lacks_feature(max, name)) && !missing.contains(name) {
@@ -260,6 +272,7 @@ mod tests {
         let hardware = available_hardware(Path::new("qemu-system-x86_64"), Accelerator::Tcg).await.unwrap();
         assert!(hardware.q35.as_ref().is_some_and(|q35| q35.starts_with("pc-q35-")), "{hardware:?}");
         assert!(hardware.cpu_flags.contains("smep") && !hardware.cpu_flags.contains("avx512f"), "{hardware:?}");
+        assert!(hardware.cpu_models["Skylake-Server-v3"].contains(&"avx512f".to_owned()), "{hardware:?}");
     }
 
     #[test]

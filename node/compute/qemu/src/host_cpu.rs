@@ -1,6 +1,6 @@
 //! The properties of the host CPU that running guests depend on.
 
-use std::collections::BTreeSet;
+use crate::QemuHardware;
 
 /// A CPU model, and the flags beyond its x86-64 level that guests can get. Flags have QEMU's names.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -13,6 +13,8 @@ pub struct HostCpuInfo {
     pub mitigations: Vec<&'static str>,
     /// Flags that make a guest faster or harder to attack.
     pub features: Vec<&'static str>,
+    /// The named CPU models of its vendor that it can give to guests, the oldest first.
+    pub guest_models: Vec<&'static str>,
 }
 
 /// See QEMU, "Recommendations for KVM CPU model configuration on x86 hosts".
@@ -44,31 +46,54 @@ const INTEL_FEATURES: [&str; 16] = [
 /// The same for AMD.
 const AMD_FEATURES: [&str; 4] = ["auto-ibrs", "lfence-always-serializing", "null-sel-clr-base", "stibp-always-on"];
 
+/// One of QEMU's models for each generation of servers with x86-64-v3, the oldest first. The versions are the first with
+/// mitigations, and without TSX where there is one; microcode updates take TSX away.
+const INTEL_MODELS: [&str; 7] = [
+    "Haswell-v4",
+    "Broadwell-v4",
+    "Skylake-Server-v3",
+    "Cascadelake-Server-v3",
+    "Icelake-Server-v4",
+    "SapphireRapids-v2",
+    "GraniteRapids-v1",
+];
+/// Linux switches XSAVES off on Zen 1 and 2, so these versions lack it.
+const AMD_MODELS: [&str; 5] = ["EPYC-v2", "EPYC-Rome-v4", "EPYC-Milan-v1", "EPYC-Genoa-v1", "EPYC-Turin-v1"];
+/// A VM gets none of these, so its host need not have them.
+const TSX: [&str; 2] = ["hle", "rtm"];
+
 impl HostCpuInfo {
-    /// The first processor of this host, of whose flags QEMU can give those that are `available`. The kernel's own list
+    /// The first processor of this host, with the flags and models that QEMU can give. The kernel's own list
     /// is no guide: Zen 1 has `ssbd`, but KVM has only `virt-ssbd`. `None`: the kernel does not describe the processor.
     #[must_use]
-    pub fn detect(available: &BTreeSet<String>) -> Option<Self> {
-        Self::parse(&std::fs::read_to_string("/proc/cpuinfo").ok()?, available)
+    pub fn detect(hardware: &QemuHardware) -> Option<Self> {
+        Self::parse(&std::fs::read_to_string("/proc/cpuinfo").ok()?, hardware)
     }
 
-    fn parse(cpuinfo: &str, available: &BTreeSet<String>) -> Option<Self> {
+    fn parse(cpuinfo: &str, hardware: &QemuHardware) -> Option<Self> {
         let value = |name: &str| {
             let mut lines = cpuinfo.lines().filter_map(|line| line.split_once(':'));
             lines.find(|(known, _)| known.trim() == name).map(|(_, value)| value.trim())
         };
         let vendor = value("vendor_id")?;
-        let (mitigations, features): (&[&str], &[&str]) = match vendor {
-            "GenuineIntel" => (&INTEL_MITIGATIONS, &INTEL_FEATURES),
-            "AuthenticAMD" | "HygonGenuine" => (&AMD_MITIGATIONS, &AMD_FEATURES),
-            _ => (&[], &[]),
+        let (mitigations, features, models): (&[&str], &[&str], &[&str]) = match vendor {
+            "GenuineIntel" => (&INTEL_MITIGATIONS, &INTEL_FEATURES, &INTEL_MODELS),
+            "AuthenticAMD" => (&AMD_MITIGATIONS, &AMD_FEATURES, &AMD_MODELS),
+            "HygonGenuine" => (&AMD_MITIGATIONS, &AMD_FEATURES, &[]),
+            _ => (&[], &[], &[]),
         };
-        let offered = |flags: &[&'static str]| flags.iter().copied().filter(|flag| available.contains(*flag)).collect();
+        let offered =
+            |flags: &[&'static str]| flags.iter().copied().filter(|flag| hardware.cpu_flags.contains(*flag)).collect();
+        let runs = |model: &&str| {
+            let lacks = hardware.cpu_models.get(*model);
+            lacks.is_some_and(|lacks| lacks.iter().all(|feature| TSX.contains(&feature.as_str())))
+        };
         Some(Self {
             vendor: vendor.to_owned(),
             model: format!("{}-{}-{}", value("cpu family")?, value("model")?, value("stepping")?),
             mitigations: offered(mitigations),
             features: offered(&[&FEATURES, features].concat()),
+            guest_models: models.iter().copied().filter(runs).collect(),
         })
     }
 }
@@ -81,7 +106,21 @@ mod tests {
                          stepping\t: 7\nflags\t\t: fpu ssse3 pcid ibrs ibpb stibp ssbd md_clear\n\nprocessor\t: 1\n";
 
     fn parse(cpuinfo: &str, available: &str) -> Option<HostCpuInfo> {
-        HostCpuInfo::parse(cpuinfo, &available.split(' ').map(str::to_owned).collect())
+        let cpu_flags = available.split(' ').map(str::to_owned).collect();
+        HostCpuInfo::parse(cpuinfo, &QemuHardware { cpu_flags, ..QemuHardware::default() })
+    }
+
+    #[test]
+    fn host_offers_the_models_of_its_vendor_for_which_it_lacks_only_tsx() {
+        let models = [
+            ("Haswell-v4", vec![]),
+            ("Icelake-Server-v4", vec!["hle", "rtm"]),
+            ("SapphireRapids-v2", vec!["hle", "amx-tile"]),
+            ("EPYC-v2", vec![]),
+        ];
+        let cpu_models = models.map(|(name, lacks)| (name.to_owned(), lacks.into_iter().map(str::to_owned).collect()));
+        let hardware = QemuHardware { cpu_models: cpu_models.into(), ..QemuHardware::default() };
+        assert_eq!(HostCpuInfo::parse(INTEL, &hardware).unwrap().guest_models, ["Haswell-v4", "Icelake-Server-v4"]);
     }
 
     #[test]

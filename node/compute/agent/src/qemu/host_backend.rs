@@ -95,8 +95,10 @@ impl QemuGuestLauncher {
             return info;
         }
 
-        if let Some(HostCpuInfo { vendor, model, mitigations, features }) = HostCpuInfo::detect(&hardware.cpu_flags) {
+        if let Some(HostCpuInfo { vendor, model, mitigations, features, guest_models }) = HostCpuInfo::detect(hardware)
+        {
             info = info.with_cpu(&vendor, &model, &mitigations).with_cpu_features(&features);
+            info = info.with_guest_cpu_models(&guest_models);
         }
         match tsc() {
             Some((khz, scales)) => info.with_tsc(HostTscInfo { khz, scales }),

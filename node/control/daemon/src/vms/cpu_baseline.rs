@@ -1,17 +1,17 @@
 //! The machine type and CPU model of a new VM.
 //!
 //! The defaults are the best that every node supports now, so that the VM can run anywhere: the machine type of the
-//! oldest QEMU, and the highest x86-64 level common to all hosts. Distributions do not boot below their level: v2 for
-//! RHEL 9, v3 for RHEL 10. CPU vulnerability mitigation flags are added if all hosts have them, and so are
-//! other useful flags unless the user names a level. A VM keeps the machine type and CPU model that it was created
-//! with.
+//! oldest QEMU, and the newest named CPU model that all hosts run. If there is none, as without KVM or with two
+//! vendors, it is the highest common x86-64 level. Distributions do not boot below their level: v2 for RHEL 9, v3 for
+//! RHEL 10. CPU vulnerability mitigation flags are added if all hosts have them, and so are other useful flags unless
+//! the user names a level. A VM keeps the machine type and CPU model that it was created with.
 
 use std::collections::BTreeSet;
 
 use pollux_api::CPU_LEVELS;
 use pollux_state::{
     ClusterState,
-    feature_level::{LARGE_GUESTS_SINCE, LONG_CPUS_SINCE},
+    feature_level::{HARDWARE_VERSIONS_SINCE, LARGE_GUESTS_SINCE, LONG_CPUS_SINCE},
     node::HostCapabilities,
 };
 
@@ -29,8 +29,18 @@ pub(crate) fn machine_and_cpu(state: &ClusterState, machine: String, cpu: String
     let hosts = || state.nodes.values().map(|node| &node.capabilities);
     let is_default = cpu.is_empty() || cpu.eq_ignore_ascii_case(GRAPHICAL);
     let (machine, mut cpu) = choose(hosts(), machine, cpu);
-    // An x86-64 level gets the vulnerability mitigations that all hosts have. Older nodes reject such a long string.
-    if state.level >= LONG_CPUS_SINCE && CPU_LEVELS.iter().any(|(_, level)| *level == cpu) {
+    let is_level = CPU_LEVELS.iter().any(|(_, level)| *level == cpu);
+    // A guest's kernel tells by family and model which mitigations it needs, and a level has those of a CPU of 2003.
+    if state.level >= HARDWARE_VERSIONS_SINCE
+        && is_default
+        && let Some(model) = newest_common_model(hosts())
+    {
+        // Microcode updates switch TSX off, after which the VM would no longer start.
+        cpu = format!("{model},-hle,-rtm");
+    }
+    // An x86-64 level or the default gets the vulnerability mitigations that all hosts have. Older nodes reject such a
+    // long string.
+    if state.level >= LONG_CPUS_SINCE && is_level {
         cpu += &common_flags(hosts(), HostCapabilities::cpu_mitigations);
     }
     // Other features are added only by default: a user who names a level gets no more than that.
@@ -38,6 +48,12 @@ pub(crate) fn machine_and_cpu(state: &ClusterState, machine: String, cpu: String
         cpu += &common_flags(hosts(), HostCapabilities::cpu_features);
     }
     (machine, cpu)
+}
+
+fn newest_common_model<'a>(hosts: impl Iterator<Item = &'a HostCapabilities>) -> Option<&'a str> {
+    let hosts: Vec<&HostCapabilities> = hosts.filter(|host| !host.qemu.is_empty()).collect();
+    let is_common = |model: &&str| hosts.iter().all(|host| host.guest_cpu_models().any(|offered| offered == *model));
+    hosts.first()?.guest_cpu_models().filter(is_common).last()
 }
 
 /// The CPU flags of one kind that all hosts have.
@@ -139,6 +155,21 @@ mod tests {
         assert_eq!(common_flags(hosts.iter(), HostCapabilities::cpu_mitigations), ",+pcid,+ssbd");
         let emulated = HostCapabilities { qemu: "10.0.2".into(), ..HostCapabilities::default() };
         assert_eq!(common_flags([&hosts[0], &emulated].into_iter(), HostCapabilities::cpu_mitigations), "");
+    }
+
+    #[test]
+    fn named_model_is_the_newest_that_all_hosts_run() {
+        let common = |offers: &[&[&str]]| {
+            let qemu = || HostCapabilities { qemu: "10.0.2".into(), ..HostCapabilities::default() };
+            let mut hosts: Vec<_> = offers.iter().map(|models| qemu().with_guest_cpu_models(models)).collect();
+            // A witness.
+            hosts.push(HostCapabilities::default());
+            newest_common_model(hosts.iter()).map(str::to_owned)
+        };
+        let icelake = ["Haswell-v4", "Skylake-Server-v3", "Icelake-Server-v4"];
+        assert_eq!(common(&[&icelake, &icelake[..2]]).as_deref(), Some("Skylake-Server-v3"));
+        assert_eq!(common(&[&icelake, &["EPYC-v2"]]), None);
+        assert_eq!(common(&[&icelake, &[]]), None);
     }
 
     #[test]
