@@ -32,6 +32,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Consecutive failed pairs with such a node after which it loses its preference.
 const REJOINS_MAX: u32 = 3;
+/// Maximum number of initial copies from one host. After the loss of a full host, thirty at once would share the link,
+/// and all VMs would be unprotected until the last had arrived. Pairs that reuse retained memory do not wait.
+const INITIAL_COPIES_MAX: usize = 4;
 /// Guest memory from which an initial copy is abandoned for a node with retained memory, in MiB. A smaller copy
 /// finishes just as soon.
 const SWITCH_THRESHOLD_MIB: u64 = 1_024;
@@ -173,6 +176,7 @@ pub(crate) async fn run(daemon: &dyn LeaderContext) {
         let returned = former_peers.query(daemon, &state).await;
         let now = Instant::now();
         attempts.retain(|vm, _| state.vms.contains_key(vm));
+        let mut initial_copies = initial_copies_by_owner(&state);
         for vm in state.vms.values().filter(|vm| vm.protection == Protection::Lockstep) {
             let tried = attempts.entry(vm.id).or_default();
             tried.update(vm, now);
@@ -188,9 +192,30 @@ pub(crate) async fn run(daemon: &dyn LeaderContext) {
                     continue;
                 }
             }
+            let wants_pair = wants_pair(&state, vm);
+            let copies = initial_copies.entry(vm.phase.owner().map(|owner| owner.node)).or_default();
+            if wants_pair && *copies >= INITIAL_COPIES_MAX {
+                continue;
+            }
             find_secondary(daemon, &state, vm, tried, former, now).await;
+            if wants_pair && daemon.consensus().watch().borrow().state.vms.get(&vm.id).is_some_and(is_being_copied) {
+                *copies += 1;
+            }
         }
     }
+}
+
+/// True if the VM has a secondary that does not protect it yet.
+fn is_being_copied(vm: &Vm) -> bool {
+    vm.pair.is_some() && !vm.has_synced_secondary()
+}
+
+fn initial_copies_by_owner(state: &ClusterState) -> BTreeMap<Option<NodeId>, usize> {
+    let mut copies = BTreeMap::new();
+    for vm in state.vms.values().filter(|vm| is_being_copied(vm)) {
+        *copies.entry(vm.phase.owner().map(|owner| owner.node)).or_default() += 1;
+    }
+    copies
 }
 
 /// Proposes a secondary or a successor, if the VM needs one and its backoff is over.
