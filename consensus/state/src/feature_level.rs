@@ -150,6 +150,8 @@ pub const SHORT_RESOLUTIONS_SINCE: u32 = 8;
 pub const CRASH_RESCUE_SINCE: u32 = 8;
 /// The level from which a lockstep pair must fit into the memory budgets of its nodes.
 pub const MEMORY_BUDGETS_SINCE: u32 = 8;
+/// Daemons answer the UDP ports from which their peers send copies over any link.
+pub const COPY_PORTS_SINCE: u32 = 8;
 
 impl Command {
     /// The cluster level that this entry needs: the first at which every daemon understands it. The entry is refused

@@ -1,6 +1,10 @@
 //! `interference`: the latency of a guest's mirrored writes while another VM migrates over the same link.
 
-use std::{net::SocketAddr, thread, time::Duration};
+use std::{
+    net::SocketAddr,
+    thread,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
@@ -23,6 +27,7 @@ const WRITE: &str = "DISK /dev/vda 7680 200";
 const QUIET_TIME: Duration = Duration::from_secs(8);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(180);
 const P99_RATIO_MAX: f64 = 2.0;
+const CONTROL: &str = "other-link";
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct InterferenceBenchOptions {
@@ -40,29 +45,32 @@ pub(crate) fn run(testbed: &BenchTestbed, options: &InterferenceBenchOptions) ->
     start_neighbour(testbed)?;
 
     let mut quiet = Vec::new();
-    let mut disturbed = Vec::new();
+    // The neighbour makes a round trip. The links are limited where they leave a node, so its last migration shares no
+    // queue with the guest, and shows the part of the CPUs.
+    let mut cases = [
+        ("with-writes", &testbed.target, Vec::new()),
+        ("with-replies", &testbed.third, Vec::new()),
+        (CONTROL, &testbed.source, Vec::new()),
+    ];
     for run in 1..=options.runs {
         let before = write_p99_us(testbed, || {
             thread::sleep(QUIET_TIME);
             Ok(())
         })?;
-        let mut seconds = 0.0;
-        let during = write_p99_us(testbed, || {
-            let started = std::time::Instant::now();
-            migrate_neighbour(testbed, testbed.target.name())?;
-            seconds = started.elapsed().as_secs_f64();
-            Ok(())
-        })?;
-        eprintln!("bench: {run}/{}: p99 {before} us; {during} us during a migration of {seconds:.1} s", options.runs);
         quiet.push(before);
-        disturbed.push(during);
-        // Only in the other direction does it share a queue with the writes.
-        migrate_neighbour(testbed, testbed.source.name())?;
+        for (case, to, p99s) in &mut cases {
+            let started = Instant::now();
+            let p99 = write_p99_us(testbed, || migrate_neighbour(testbed, to.name()))?;
+            let took = started.elapsed();
+            eprintln!("bench: {run}/{} {case:12} p99 {p99} us ({before} before), for {took:.1?}", options.runs);
+            p99s.push(p99);
+        }
     }
 
     let quiet = median(quiet).unwrap_or_default();
-    let disturbed = median(disturbed).unwrap_or_default();
-    Ok(vec![BenchRow::new("migration", "guest_p99_us", disturbed, quiet, "no-migration")])
+    let row =
+        |(case, _, p99s)| BenchRow::new(case, "guest_p99_us", median(p99s).unwrap_or_default(), quiet, "no-migration");
+    Ok(cases.map(row).into())
 }
 
 pub(crate) fn verdicts(rows: &[BenchRow]) -> Vec<String> {
@@ -70,7 +78,7 @@ pub(crate) fn verdicts(rows: &[BenchRow]) -> Vec<String> {
         let met = if row.ratio <= P99_RATIO_MAX { "met" } else { "MISSED" };
         format!("{}: the guest's p99 at most doubles: {met}", row.case)
     };
-    rows.iter().map(verdict).collect()
+    rows.iter().filter(|row| row.case != CONTROL).map(verdict).collect()
 }
 
 /// Starts a guest on the source that writes to replicas on the source and the target.

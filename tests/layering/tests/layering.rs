@@ -71,7 +71,6 @@ state: apply command feature_level recycle_bin refusal validation volume
 state: hotplug_ports vm
 raft: consensus election_state ha_lease_grants leader_tracking linearizable_read liveness log_failure_recovery membership_reconciler node_removal openraft_instance pre_vote propose
 link: dial dial_errors endpoint hello join_server listener stream_dispatch
-link: congestion_close_bypass quic_config
 vm: core role
 qemu: boot_files machine_config
 qemu: device_checkpoint device_state machine

@@ -3,7 +3,7 @@
 use std::net::TcpStream;
 
 use pollux_lab::LabPort;
-use pollux_system_tests::{SETTLE, TestCluster, assert_succeeds, exit, wait_until};
+use pollux_system_tests::{SETTLE, TestCluster, assert_succeeds, exit, wait_true, wait_until};
 use serde_json::Value;
 
 /// The bytes that a node has sent on an interface.
@@ -86,4 +86,52 @@ fn daemon_restarts_while_link_0_has_no_address() {
     assert_eq!(guest.boot_id(), boot);
     let scraped = cluster.host("n1").in_netns(|| TcpStream::connect("10.77.0.3:9700")).unwrap();
     scraped.expect("the metrics port is open");
+}
+
+/// Counts the datagrams that reach n2 from n1's copy ports, and passes them to `verdict`.
+fn filter_copy_ports(cluster: &TestCluster, verdict: &str) {
+    let rules = format!(
+        "add table inet test; add counter inet test copies; \
+         add chain inet test input {{ type filter hook input priority 0; }}; \
+         add rule inet test input udp dport 7700 udp sport != 7700 counter name copies {verdict}"
+    );
+    assert_succeeds(&mut cluster.host("n2").command(&["nft", &rules]));
+}
+
+fn copy_port_bytes(cluster: &TestCluster) -> u64 {
+    let output = cluster.host("n2").exec(&["nft", "--json", "list", "counter", "inet", "test", "copies"]).unwrap();
+    let listed: Value = serde_json::from_str(&output.stdout).unwrap();
+    listed["nftables"][1]["counter"]["bytes"].as_u64().unwrap()
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn migration_from_copy_ports_outlives_its_link() {
+    let cluster = TestCluster::start_with_two_links(3);
+    let (guest, boot) = cluster.boot_vm("n1");
+    guest.request("FILL 48 random");
+    filter_copy_ports(&cluster, "accept");
+
+    let migration = cluster.start_migration("n3", "n2", &["--bandwidth", "10MB"]);
+    wait_true("pages from the copy ports", || copy_port_bytes(&cluster) > 8 << 20);
+    let before = sent_bytes(&cluster, "n1", "cluster0");
+    cluster.lab().set_plugged("n1", LabPort::Link1, false).unwrap();
+
+    let _ = migration.wait(SETTLE).code(exit::OK);
+    assert!(sent_bytes(&cluster, "n1", "cluster0") - before > 16 << 20, "the rest took the other link");
+    assert_eq!(guest.boot_id(), boot);
+    guest.check_memory();
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn copies_pass_a_firewall_that_admits_only_the_ports_of_nodes() {
+    let cluster = TestCluster::start(2);
+    let (guest, boot) = cluster.boot_vm("n1");
+    filter_copy_ports(&cluster, "drop");
+
+    cluster.migrate("n1", "n2");
+
+    assert!(copy_port_bytes(&cluster) > 0, "the firewall dropped something");
+    assert_eq!(guest.boot_id(), boot);
 }

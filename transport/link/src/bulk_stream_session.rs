@@ -1,4 +1,4 @@
-//! Sessions: long-lived streams in both directions on the bulk connection. The receiver accepts or refuses first, so
+//! Sessions: long-lived streams in both directions on a bulk connection. The receiver accepts or refuses first, so
 //! that a refusal is an error with a reason; from then on the session defines its own protocol.
 
 use std::time::Duration;
@@ -11,7 +11,7 @@ use pollux_wire::{
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
-    dial::{self, PeerAddress},
+    dial::{self, PeerAddress, PeerConnection},
     endpoint::QuicEndpoint,
     error::PeerSessionOpenError,
     framing::{self, RpcResponse, RpcResponseReadError},
@@ -51,7 +51,10 @@ impl QuicEndpoint {
             let request = framing::request_header(RpcStreamKind::Session, kind, &header, until);
             let opened = timeout_at(until, request_session(&connection, request, header.clone(), priority)).await;
             match opened.map_err(|_| PeerSessionOpenError::Deadline { node, kind, deadline })? {
-                Ok((send, recv, RpcResponse::Done(_))) => return Ok((send, recv)),
+                Ok((mut send, recv, RpcResponse::Done(_))) => {
+                    send.congestion = Some(self.shared().congestion.clone());
+                    return Ok((send, recv));
+                }
                 Ok((_, _, RpcResponse::Fault(fault) | RpcResponse::Refused(fault))) => {
                     return Err(PeerSessionOpenError::Refused { node, kind, fault });
                 }
@@ -77,13 +80,13 @@ enum PeerSessionRequestError {
 }
 
 async fn request_session(
-    connection: &quinn::Connection,
+    connection: &PeerConnection,
     request: RpcRequestHeader,
     header: Bytes,
     priority: i32,
 ) -> Result<(SendStream, RecvStream, RpcResponse), PeerSessionRequestError> {
-    let streams = connection.open_bi().await.map_err(|error| PeerSessionRequestError::NotOpened(error.into()))?;
-    let (mut send, mut recv) = stream::wrap(streams);
+    let streams = connection.quinn.open_bi().await.map_err(|error| PeerSessionRequestError::NotOpened(error.into()))?;
+    let (mut send, mut recv) = stream::wrap_session(streams, &connection.in_use);
     send.set_priority(priority);
 
     match framing::write_request(&mut send, request, header).await {

@@ -32,7 +32,7 @@ impl AsyncUdpSocket for DatagramFilterSocket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        if self.faults.intercept_send(transmit) { Ok(()) } else { self.inner.try_send(transmit) }
+        if self.faults.intercept_send(&self.inner, transmit) { Ok(()) } else { self.inner.try_send(transmit) }
     }
 
     fn poll_recv(

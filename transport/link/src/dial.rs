@@ -1,4 +1,4 @@
-//! Outgoing connections: one per peer, class and home link, opened on demand, cached, and reopened after a loss.
+//! Outgoing connections: one per peer, class, lane and home link, opened on demand, cached, and reopened after a loss.
 //! Callers share an attempt. It runs on an endpoint task, so that a caller with a short deadline does not keep
 //! restarting it.
 //!
@@ -22,16 +22,21 @@ use pollux_wire::{handshake::PeerHandshakeHello, id::NodeId};
 use serde::Serialize;
 use tokio::{
     sync::watch,
-    time::{Instant, sleep_until, timeout, timeout_at},
+    time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 
 use crate::{
     certificate::{CertificateClaims, server_name},
+    copy_ports::SourcePort,
     dial_errors::{DialTarget, check_handshake, classify_error},
     endpoint::EndpointState,
     error::DialError,
-    hello, quic_config,
+    hello,
+    lane::Lane,
+    multilink::LinkRouter,
+    quic_config,
     service_trait::TrafficClass,
+    stream::ConnectionUse,
     tls::RejectionSlot,
 };
 
@@ -41,6 +46,11 @@ const BACKOFF_INITIAL: Duration = Duration::from_millis(50);
 const BACKOFF_CONSENSUS_MAX: Duration = Duration::from_millis(400);
 /// Maximum delay between attempts at a bulk connection.
 const BACKOFF_BULK_MAX: Duration = Duration::from_secs(2);
+/// A connection from a copy port has this long before one from the node's own port is tried as well.
+const COPY_PORT_HEAD_START: Duration = Duration::from_millis(500);
+/// A connection for guests or copies is closed after one to two such periods without a session. Otherwise each would
+/// send keep-alives for good, to every host to which a VM has ever migrated.
+const UNUSED_PERIOD: Duration = Duration::from_secs(30);
 
 /// A peer and its address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,16 +89,31 @@ pub struct QuicPathStats {
 pub(crate) struct ConnectionKey {
     pub(crate) node: NodeId,
     pub(crate) class: TrafficClass,
+    pub(crate) lane: Lane,
     pub(crate) home: u8,
 }
 
+/// An outgoing connection.
+#[derive(Clone)]
+pub(crate) struct PeerConnection {
+    pub(crate) quinn: quinn::Connection,
+    /// Each holder of the connection has one, and so has each stream of its sessions.
+    pub(crate) in_use: ConnectionUse,
+}
+
+impl PeerConnection {
+    fn is_open(&self) -> bool {
+        self.quinn.close_reason().is_none()
+    }
+}
+
 /// `None` while the attempt is in progress.
-type DialOutcome = Option<Result<quinn::Connection, DialError>>;
+type DialOutcome = Option<Result<PeerConnection, DialError>>;
 
 /// The state of the connection to one peer in one class.
 pub(crate) enum DialState {
     Dialling { outcome: watch::Receiver<DialOutcome>, failures: u32 },
-    Open(quinn::Connection),
+    Open(PeerConnection),
     Backoff { failures: u32, until: Instant, address: SocketAddr, last: DialError },
 }
 
@@ -97,14 +122,14 @@ impl DialState {
     fn is_in_use(&self) -> bool {
         match self {
             Self::Dialling { .. } => true,
-            Self::Open(connection) => connection.close_reason().is_none(),
+            Self::Open(connection) => connection.is_open(),
             Self::Backoff { until, .. } => *until > Instant::now(),
         }
     }
 }
 
 enum NextDialAction {
-    Use(quinn::Connection),
+    Use(PeerConnection),
     /// Wait for the attempt that is in progress.
     Join(watch::Receiver<DialOutcome>),
     /// The last attempt failed, and the next one is not due yet.
@@ -120,7 +145,7 @@ pub(crate) async fn connection(
     to: &PeerAddress,
     key: ConnectionKey,
     until: Instant,
-) -> Result<quinn::Connection, DialError> {
+) -> Result<PeerConnection, DialError> {
     loop {
         match next_action(shared, to, key)? {
             NextDialAction::Use(connection) => return Ok(connection),
@@ -142,7 +167,7 @@ async fn await_attempt(
     mut outcome: watch::Receiver<DialOutcome>,
     address: SocketAddr,
     until: Instant,
-) -> Result<quinn::Connection, DialError> {
+) -> Result<PeerConnection, DialError> {
     match timeout_at(until, outcome.wait_for(Option::is_some)).await {
         Ok(Ok(finished)) => finished.clone().unwrap_or(Err(DialError::Closing)),
         // The sender is dropped without a result only when the endpoint closes.
@@ -164,7 +189,7 @@ fn next_action(shared: &Arc<EndpointState>, to: &PeerAddress, key: ConnectionKey
         peers.retain(|_, state| state.is_in_use());
     }
     let failures = match peers.get(&key) {
-        Some(DialState::Open(connection)) if connection.close_reason().is_none() => {
+        Some(DialState::Open(connection)) if connection.is_open() => {
             return Ok(NextDialAction::Use(connection.clone()));
         }
         Some(DialState::Dialling { outcome, .. }) => return Ok(NextDialAction::Join(outcome.clone())),
@@ -210,7 +235,7 @@ async fn attempt(
     let dialled = PeerAddress { address: address_to_dial(&shared, to.address, failures), ..to };
     let result = tokio::select! {
         () = shared.stop.cancelled() => return,
-        result = timeout(time_limit, open(&shared, &dialled, key)) => {
+        result = timeout(time_limit, open_from_best_port(&shared, &dialled, key)) => {
             result.unwrap_or(Err(DialError::Unreachable { address: dialled.address, waited: time_limit }))
         }
     };
@@ -224,7 +249,7 @@ fn record_attempt(
     to: &PeerAddress,
     key: ConnectionKey,
     attempt: &watch::Receiver<DialOutcome>,
-    result: &Result<quinn::Connection, DialError>,
+    result: &Result<PeerConnection, DialError>,
 ) {
     let mut peers = shared.peers.lock();
     // The peer may have been forgotten meanwhile, and even be dialled again by a newer attempt.
@@ -266,8 +291,34 @@ fn backoff(class: TrafficClass, failures: u32) -> Duration {
     BACKOFF_INITIAL.saturating_mul(1 << doublings).min(max)
 }
 
+/// Connects from the lane's own port if it has one. A firewall that admits only the nodes' ports blocks that, so the
+/// node's port is tried, too, if there is no answer soon.
+async fn open_from_best_port(
+    shared: &EndpointState,
+    to: &PeerAddress,
+    key: ConnectionKey,
+) -> Result<PeerConnection, DialError> {
+    let from_main_port = async { open(shared, &shared.main_port().ok_or(DialError::Closing)?, to, key).await };
+    let Some(copy_port) = shared.copy_port(key.lane) else { return from_main_port.await };
+
+    let mut from_copy_port = std::pin::pin!(open(shared, &copy_port, to, key));
+    match timeout(COPY_PORT_HEAD_START, &mut from_copy_port).await {
+        Ok(Ok(connection)) => Ok(connection),
+        Ok(Err(_)) => from_main_port.await,
+        Err(_) => tokio::select! {
+            Ok(connection) = from_copy_port => Ok(connection),
+            opened = from_main_port => opened,
+        },
+    }
+}
+
 /// Connects, checks that the peer is the intended node, and exchanges the hello.
-async fn open(shared: &EndpointState, to: &PeerAddress, key: ConnectionKey) -> Result<quinn::Connection, DialError> {
+async fn open(
+    shared: &EndpointState,
+    from: &SourcePort,
+    to: &PeerAddress,
+    key: ConnectionKey,
+) -> Result<PeerConnection, DialError> {
     let cluster = shared.identity.cluster();
     let rejection = RejectionSlot::default();
     let destination = DialTarget { address: to.address, cluster, node: Some(to.node), rejection: rejection.clone() };
@@ -275,11 +326,14 @@ async fn open(shared: &EndpointState, to: &PeerAddress, key: ConnectionKey) -> R
 
     let crypto = shared.tls.client(rejection).map_err(|error| broken(error.to_string()))?;
     let mut config = quinn::ClientConfig::new(Arc::new(crypto));
-    config.transport_config(quic_config::client(shared.closing.clone(), key.class));
-    let connection = shared
-        .quinn()
-        .ok_or(DialError::Closing)?
-        .connect_with(config, shared.links.quic_address(to.node, key.home, to.address), &server_name(cluster, to.node))
+    config.transport_config(quic_config::client(shared.congestion.clone(), key.class, key.lane));
+    let connection = from
+        .quinn
+        .connect_with(
+            config,
+            LinkRouter::quic_address(to.node, key.home, to.address, from.local),
+            &server_name(cluster, to.node),
+        )
         .map_err(|error| broken(error.to_string()))?
         .await
         .map_err(|error| classify_error(&error, &destination))?;
@@ -297,7 +351,7 @@ async fn open(shared: &EndpointState, to: &PeerAddress, key: ConnectionKey) -> R
     let hello = PeerHandshakeHello { version: shared.version, purpose, cluster, node: shared.identity.node() };
     let answer = hello::send_hello(&connection, hello).await;
     check_handshake(answer, &connection, &destination)?;
-    Ok(connection)
+    Ok(PeerConnection { quinn: connection, in_use: ConnectionUse::default() })
 }
 
 /// The contents of the other side's certificate, which TLS has verified.
@@ -309,12 +363,12 @@ pub(crate) fn verified_claims(connection: &quinn::Connection) -> Option<Certific
 pub(crate) fn path_stats(shared: &EndpointState, key: ConnectionKey) -> Option<QuicPathStats> {
     let peers = shared.peers.lock();
     let Some(DialState::Open(connection)) = peers.get(&key) else { return None };
-    if connection.close_reason().is_some() {
+    if !connection.is_open() {
         return None;
     }
-    let stats = connection.stats();
+    let stats = connection.quinn.stats();
     Some(QuicPathStats {
-        address: shared.links.real_address(connection.remote_address()),
+        address: shared.links.real_address(connection.quinn.remote_address()),
         rtt_us: u64::try_from(stats.path.rtt.as_micros()).unwrap_or(u64::MAX),
         sent_bytes: stats.udp_tx.bytes,
         received_bytes: stats.udp_rx.bytes,
@@ -326,11 +380,29 @@ pub(crate) fn path_stats(shared: &EndpointState, key: ConnectionKey) -> Option<Q
     })
 }
 
+pub(crate) fn is_connected(shared: &EndpointState, node: NodeId, class: TrafficClass) -> bool {
+    let peers = shared.peers.lock();
+    let mut states = peers.iter().filter(|(key, _)| key.node == node && key.class == class);
+    states.any(|(_, state)| matches!(state, DialState::Open(connection) if connection.is_open()))
+}
+
+/// Closes the connections for guests and copies that are no longer used. Never returns.
+pub(crate) async fn close_unused(shared: Arc<EndpointState>) {
+    loop {
+        sleep(UNUSED_PERIOD).await;
+        // Quinn closes a connection with its last handle.
+        shared.peers.lock().retain(|key, state| match state {
+            DialState::Open(connection) => key.lane == Lane::Requests || connection.in_use.take_recent_use(),
+            DialState::Dialling { .. } | DialState::Backoff { .. } => true,
+        });
+    }
+}
+
 pub(crate) fn forget(shared: &EndpointState, node: NodeId) {
     let mut peers = shared.peers.lock();
     for (_, state) in peers.extract_if(|key, _| key.node == node) {
         if let DialState::Open(connection) = state {
-            connection.close(0_u32.into(), b"forgotten");
+            connection.quinn.close(0_u32.into(), b"forgotten");
         }
     }
 }

@@ -16,16 +16,18 @@ use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    congestion_close_bypass::EndpointClosingFlag,
+    congestion::EndpointCongestion,
+    copy_ports::{CopyPorts, SourcePort},
     datagram_filter::DatagramFilterSocket,
     dial::{self, QuicPathStats},
     endpoint_counters::{AtomicCounters, Counters},
     error::EndpointBindError,
     fault_injection::{LinkFault, LinkFaultInjector},
     identity::NodeTlsIdentity,
+    lane::{COPY_CONNECTIONS, Lane},
     listener,
     log_limiter::PeerLogLimiter,
-    multilink::{LinkRouter, MultiLinkSocket, NodeAddresses, open_socket},
+    multilink::{LinkRouter, LocalPort, MultiLinkSocket, NodeAddresses},
     quic_config,
     service_trait::{PeerRequestHandler, TrafficClass},
     simulated_socket,
@@ -56,7 +58,8 @@ impl Default for QuicEndpointLimits {
     fn default() -> Self {
         Self {
             peers: 256,
-            connections: 1_280,
+            // Nine for each peer, and room for those that are being replaced.
+            connections: 4_096,
             handshakes: 64,
             joins: 8,
             calls_per_connection: limits::CALLS_PER_CONNECTION_MAX,
@@ -99,6 +102,8 @@ pub struct QuicEndpoint {
     handle: Arc<QuicEndpointCloseGuard>,
     /// Selects the link of bulk connections.
     purpose: LinkPurpose,
+    /// Selects the connection on that link.
+    lane: Lane,
 }
 
 /// Closes the endpoint with the last clone. The endpoint's own tasks hold [`EndpointState`], not this.
@@ -118,12 +123,13 @@ pub(crate) struct EndpointState {
     pub(crate) links: Arc<LinkRouter>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
-    pub(crate) closing: EndpointClosingFlag,
+    pub(crate) congestion: Arc<EndpointCongestion>,
     pub(crate) moved: Mutex<BTreeMap<SocketAddr, SocketAddr>>,
     pub(crate) rejection_log: PeerLogLimiter,
     faults: Arc<LinkFaultInjector>,
     local: SocketAddr,
     quinn: Mutex<Option<quinn::Endpoint>>,
+    copy_ports: CopyPorts,
 }
 
 impl fmt::Debug for QuicEndpoint {
@@ -144,24 +150,23 @@ impl QuicEndpoint {
         let counters = Arc::new(AtomicCounters::default());
         let tls = TlsConfigs::new(&identity, counters.clone())?;
         let tasks = TaskTracker::new();
-        let closing = EndpointClosingFlag::default();
-        let runtime: Arc<dyn Runtime> = Arc::new(TaskTrackingQuinnRuntime { tasks: tasks.clone() });
+        let congestion = EndpointCongestion::new();
         let seed = socket.as_ref().map(|socket| socket.seed);
 
-        // Datagrams pass from quinn through the filter, which injects faults, to the socket that chooses their link.
-        let socket = match socket {
-            Some(simulated) => MultiLinkSocket::new(simulated.socket, None).map_err(socket_error)?,
-            None => bind_real_socket(address, freebind, &*runtime).map_err(socket_error)?,
+        let port = match socket {
+            Some(simulated) => LocalPort::new(simulated.socket, None),
+            None => LocalPort::bind(address, freebind),
         };
-        let links = socket.router();
-        let socket: Arc<dyn AsyncUdpSocket> = Arc::new(socket);
+        let port = port.map_err(socket_error)?;
+        let links = LinkRouter::new(port.clone());
+        let faults = Arc::new(LinkFaultInjector::new(links.clone()));
+        let socket = filtered_socket(port, &links, &counters, &faults).map_err(socket_error)?;
         let local = socket.local_addr().map_err(socket_error)?;
-        let faults = Arc::new(LinkFaultInjector::new(&socket));
         let quinn = quinn::Endpoint::new_with_abstract_socket(
             quic_config::endpoint(&identity, counters.clone(), seed),
-            Some(quic_config::server(&tls, closing.clone())?),
-            Arc::new(DatagramFilterSocket { inner: socket, counters: counters.clone(), faults: faults.clone() }),
-            runtime,
+            Some(quic_config::server(&tls, congestion.clone())?),
+            socket,
+            Arc::new(TaskTrackingQuinnRuntime { tasks: tasks.clone() }),
         )
         .map_err(socket_error)?;
 
@@ -176,22 +181,38 @@ impl QuicEndpoint {
             links: links.clone(),
             tasks,
             stop: CancellationToken::new(),
-            closing,
+            congestion,
             moved: Mutex::new(moved),
             rejection_log: PeerLogLimiter::default(),
             faults,
             local,
             quinn: Mutex::new(Some(quinn.clone())),
+            copy_ports: CopyPorts::default(),
         });
         shared.tasks.spawn(listener::accept(shared.clone(), quinn));
         shared.tasks.spawn(shared.stop.clone().run_until_cancelled_owned(links.probe()));
-        Ok(Self { handle: Arc::new(QuicEndpointCloseGuard { shared }), purpose: LinkPurpose::Consensus })
+        shared.tasks.spawn(shared.stop.clone().run_until_cancelled_owned(dial::close_unused(shared.clone())));
+        let handle = Arc::new(QuicEndpointCloseGuard { shared });
+        Ok(Self { handle, purpose: LinkPurpose::Consensus, lane: Lane::Requests })
     }
 
-    /// The same endpoint, whose bulk calls and sessions prefer the link for this purpose.
+    /// The same endpoint, whose bulk calls and sessions use the connection for this purpose, and prefer its link.
     #[must_use]
     pub fn for_purpose(&self, purpose: LinkPurpose) -> Self {
-        Self { handle: self.handle.clone(), purpose }
+        Self { handle: self.handle.clone(), purpose, lane: Lane::of(purpose) }
+    }
+
+    /// The same endpoint, whose sessions use one of the [`COPY_CONNECTIONS`] on the same link. The streams of a copy
+    /// count `stream` up.
+    #[must_use]
+    pub fn for_copy(&self, stream: u8) -> Self {
+        Self { lane: Lane::Copy(stream % COPY_CONNECTIONS), ..self.clone() }
+    }
+
+    /// Sends copies from UDP ports of their own. Every peer must know those, or a copy would not survive the loss of
+    /// its link.
+    pub fn use_copy_ports(&self) {
+        self.shared().copy_ports.allow();
     }
 
     /// Sets the addresses of all nodes, and listens on this node's links. Open sessions keep their links.
@@ -210,8 +231,16 @@ impl QuicEndpoint {
 
     /// The connection that a call or session would use now.
     pub(crate) fn connection_key(&self, node: NodeId, class: TrafficClass) -> dial::ConnectionKey {
-        let purpose = if class == TrafficClass::Bulk { self.purpose } else { LinkPurpose::Consensus };
-        dial::ConnectionKey { node, class, home: self.shared().links.home(node, purpose) }
+        let is_bulk = class == TrafficClass::Bulk;
+        let purpose = if is_bulk { self.purpose } else { LinkPurpose::Consensus };
+        let lane = if is_bulk { self.lane } else { Lane::Requests };
+        dial::ConnectionKey { node, class, lane, home: self.shared().links.home(node, purpose) }
+    }
+
+    /// The link that its bulk calls and sessions with a peer prefer.
+    #[must_use]
+    pub fn home_link(&self, node: NodeId) -> u8 {
+        self.connection_key(node, TrafficClass::Bulk).home
     }
 
     /// The address on which it listens.
@@ -238,6 +267,12 @@ impl QuicEndpoint {
         dial::path_stats(self.shared(), self.connection_key(node, class))
     }
 
+    /// True if this node has any open connection of this class to a peer.
+    #[must_use]
+    pub fn is_connected(&self, node: NodeId, class: TrafficClass) -> bool {
+        dial::is_connected(self.shared(), node, class)
+    }
+
     /// Drops the new addresses of moved peers, once every node knows them.
     pub fn forget_moved(&self) {
         self.shared().moved.lock().clear();
@@ -252,9 +287,7 @@ impl QuicEndpoint {
     /// Injects a fault into the traffic with some peers, until a deadline. Replaces any earlier fault.
     pub fn inject_fault(&self, fault: LinkFault) {
         let shared = self.shared();
-        // The filter sees the addresses that QUIC uses, and those are aliases for all links but the main one.
-        let peers = shared.links.with_aliases(&fault.peers);
-        let delivering = shared.faults.begin(LinkFault { peers, ..fault });
+        let delivering = shared.faults.begin(fault);
         shared.tasks.spawn(shared.stop.clone().run_until_cancelled_owned(delivering));
     }
 
@@ -267,10 +300,10 @@ impl QuicEndpoint {
     /// peers know of it and every task has ended. The address is free afterwards. Closing twice is allowed.
     pub async fn close(&self) {
         let shared = self.shared();
-        let quinn = shared.shut_down();
+        let ports = shared.shut_down();
         shared.tasks.close();
         let ended = async {
-            if let Some(quinn) = quinn {
+            for quinn in ports {
                 quinn.wait_idle().await;
             }
             shared.tasks.wait().await;
@@ -285,11 +318,15 @@ impl QuicEndpoint {
     }
 }
 
-fn bind_real_socket(address: SocketAddr, freebind: bool, runtime: &dyn Runtime) -> io::Result<MultiLinkSocket> {
-    // The runtime consumes a socket, and the router needs its own handle to enlarge the send buffer later.
-    let handle = open_socket(address, freebind)?;
-    let main = runtime.wrap_udp_socket(handle.try_clone()?)?;
-    MultiLinkSocket::new(main, Some(handle))
+/// Datagrams pass from quinn through the filter, which injects faults, to the socket that chooses their link.
+fn filtered_socket(
+    port: Arc<LocalPort>,
+    links: &Arc<LinkRouter>,
+    counters: &Arc<AtomicCounters>,
+    faults: &Arc<LinkFaultInjector>,
+) -> io::Result<Arc<dyn AsyncUdpSocket>> {
+    let inner = Arc::new(MultiLinkSocket::new(port, links.clone())?);
+    Ok(Arc::new(DatagramFilterSocket { inner, counters: counters.clone(), faults: faults.clone() }))
 }
 
 impl Drop for QuicEndpointCloseGuard {
@@ -300,22 +337,42 @@ impl Drop for QuicEndpointCloseGuard {
 }
 
 impl EndpointState {
-    /// `None` once closed.
-    pub(crate) fn quinn(&self) -> Option<quinn::Endpoint> {
-        self.quinn.lock().clone()
+    /// The port on which this node listens. `None` once closed.
+    pub(crate) fn main_port(&self) -> Option<SourcePort> {
+        Some(SourcePort { quinn: self.quinn.lock().clone()?, local: self.local })
     }
 
-    /// Tells all tasks to stop and closes all connections. Only the first call returns quinn's endpoint, on which to
+    /// The port that a lane has to itself, if any.
+    pub(crate) fn copy_port(&self, lane: Lane) -> Option<SourcePort> {
+        let Lane::Copy(number) = lane else { return None };
+        if !self.copy_ports.is_allowed() || !self.links.has_unshared_addresses() {
+            return None;
+        }
+        self.copy_ports.get_or_open(number, || {
+            // `shut_down` closes the ports after it has set this.
+            if self.stop.is_cancelled() {
+                return Err(io::ErrorKind::NotConnected.into());
+            }
+            let socket = filtered_socket(self.links.open_copy_port()?, &self.links, &self.counters, &self.faults)?;
+            let local = socket.local_addr()?;
+            let config = quic_config::endpoint(&self.identity, self.counters.clone(), None);
+            let runtime = Arc::new(TaskTrackingQuinnRuntime { tasks: self.tasks.clone() });
+            Ok(SourcePort { quinn: quinn::Endpoint::new_with_abstract_socket(config, None, socket, runtime)?, local })
+        })
+    }
+
+    /// Tells all tasks to stop and closes all connections. Only the first call returns quinn's endpoints, on which to
     /// wait for the close.
-    fn shut_down(&self) -> Option<quinn::Endpoint> {
+    fn shut_down(&self) -> Vec<quinn::Endpoint> {
         self.stop.cancel();
-        self.closing.set();
-        let quinn = self.quinn.lock().take();
-        if let Some(quinn) = &quinn {
+        self.congestion.set_closing();
+        let mut ports = self.copy_ports.take();
+        ports.extend(self.quinn.lock().take());
+        for quinn in &ports {
             quinn.close(0_u32.into(), b"closing");
         }
         self.peers.lock().clear();
-        quinn
+        ports
     }
 }
 

@@ -23,6 +23,8 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
+use crate::multilink::LinkRouter;
+
 /// Maximum number of delayed datagrams. Further ones are lost, as in a network with full queues.
 const DELAYED_MAX: usize = 4_096;
 
@@ -52,7 +54,7 @@ pub enum LinkFaultDirection {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkFault {
     pub kind: LinkFaultKind,
-    /// The addresses at which these peers listen. They send from there, too.
+    /// The addresses at which these peers listen.
     pub peers: BTreeSet<SocketAddr>,
     pub direction: LinkFaultDirection,
     /// The time at which it ends.
@@ -62,8 +64,8 @@ pub struct LinkFault {
 /// Applies the active fault, if any.
 #[derive(Debug)]
 pub(crate) struct LinkFaultInjector {
-    /// The socket without faults. It belongs to the endpoint, which closes it.
-    socket: Weak<dyn AsyncUdpSocket>,
+    /// Knows whose address QUIC uses.
+    links: Arc<LinkRouter>,
     /// Fast path: false if no fault is active.
     active: AtomicBool,
     current: Mutex<Option<ActiveLinkFault>>,
@@ -82,6 +84,8 @@ struct ActiveLinkFault {
 #[derive(Debug)]
 struct DelayedDatagram {
     due: Instant,
+    /// The socket without faults. It belongs to the endpoint, which closes it.
+    socket: Weak<dyn AsyncUdpSocket>,
     destination: SocketAddr,
     ecn: Option<EcnCodepoint>,
     contents: Vec<u8>,
@@ -97,8 +101,8 @@ enum DatagramFaultAction {
 }
 
 impl LinkFaultInjector {
-    pub(crate) fn new(socket: &Arc<dyn AsyncUdpSocket>) -> Self {
-        Self { socket: Arc::downgrade(socket), active: AtomicBool::new(false), current: Mutex::default() }
+    pub(crate) fn new(links: Arc<LinkRouter>) -> Self {
+        Self { links, active: AtomicBool::new(false), current: Mutex::default() }
     }
 
     /// Starts a fault, replacing any earlier one. The caller runs the returned future, which sends delayed datagrams.
@@ -106,7 +110,7 @@ impl LinkFaultInjector {
         let (delayed, waiting) = mpsc::channel(DELAYED_MAX);
         *self.current.lock() = Some(ActiveLinkFault { fault, seen: 0, delayed });
         self.active.store(true, Ordering::Relaxed);
-        deliver(self.socket.clone(), waiting)
+        deliver(waiting)
     }
 
     /// Ends the fault early.
@@ -121,7 +125,7 @@ impl LinkFaultInjector {
     }
 
     /// True if the outgoing datagram was dropped or delayed.
-    pub(crate) fn intercept_send(&self, transmit: &Transmit<'_>) -> bool {
+    pub(crate) fn intercept_send(&self, socket: &Arc<dyn AsyncUdpSocket>, transmit: &Transmit<'_>) -> bool {
         if !self.is_active() {
             return false;
         }
@@ -129,7 +133,7 @@ impl LinkFaultInjector {
             DatagramFaultAction::Pass => false,
             DatagramFaultAction::Discard => true,
             DatagramFaultAction::Delay(time) => {
-                self.delay(transmit, time);
+                self.delay(socket, transmit, time);
                 true
             }
         }
@@ -147,6 +151,7 @@ impl LinkFaultInjector {
     }
 
     fn action_for(&self, peer: SocketAddr, direction: LinkFaultDirection) -> DatagramFaultAction {
+        let peer = self.links.main_address(peer);
         let mut current = self.current.lock();
         if let Some(active) = current.as_mut()
             && Instant::now() < active.fault.until
@@ -160,9 +165,10 @@ impl LinkFaultInjector {
         DatagramFaultAction::Pass
     }
 
-    fn delay(&self, transmit: &Transmit<'_>, time: Duration) {
+    fn delay(&self, socket: &Arc<dyn AsyncUdpSocket>, transmit: &Transmit<'_>, time: Duration) {
         let delayed = DelayedDatagram {
             due: Instant::now() + time,
+            socket: Arc::downgrade(socket),
             destination: transmit.destination,
             ecn: transmit.ecn,
             contents: transmit.contents.to_vec(),
@@ -180,7 +186,6 @@ impl LinkFaultInjector {
 impl ActiveLinkFault {
     fn action_for(&mut self, peer: SocketAddr, direction: LinkFaultDirection) -> DatagramFaultAction {
         let LinkFault { kind, peers, direction: affected, .. } = &self.fault;
-        let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
         let is_affected_direction = *affected == LinkFaultDirection::Both || *affected == direction;
         if !peers.contains(&peer) || !is_affected_direction {
             return DatagramFaultAction::Pass;
@@ -219,11 +224,13 @@ fn retain_segments(buffer: &mut [u8], length: usize, stride: usize, mut passes: 
     kept
 }
 
-/// Sends delayed datagrams when they are due. Ends with the fault, once all have left, or with the socket.
-async fn deliver(socket: Weak<dyn AsyncUdpSocket>, mut waiting: mpsc::Receiver<DelayedDatagram>) {
-    while let Some(DelayedDatagram { due, destination, ecn, contents, segment_size, src_ip }) = waiting.recv().await {
+/// Sends delayed datagrams when they are due. Ends with the fault, once all have left.
+async fn deliver(mut waiting: mpsc::Receiver<DelayedDatagram>) {
+    while let Some(DelayedDatagram { due, socket, destination, ecn, contents, segment_size, src_ip }) =
+        waiting.recv().await
+    {
         sleep_until(due).await;
-        let Some(socket) = socket.upgrade() else { return };
+        let Some(socket) = socket.upgrade() else { continue };
         // A socket that is full loses it.
         let _ = socket.try_send(&Transmit { destination, ecn, contents: &contents, segment_size, src_ip });
     }

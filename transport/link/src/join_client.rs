@@ -22,7 +22,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::{
     certificate::CertificateFingerprint,
-    congestion_close_bypass::EndpointClosingFlag,
+    congestion::EndpointCongestion,
     dial::verified_claims,
     dial_errors::{DialTarget, check_handshake, classify_error},
     endpoint::TaskTrackingQuinnRuntime,
@@ -31,6 +31,7 @@ use crate::{
     hello,
     identity::{NodeIdentityError, NodeTlsIdentity},
     join_token::JoinToken,
+    lane::Lane,
     node_key_pair::{NodeKeyPair, NodeKeyPairError},
     peer_role::PeerMembershipRole,
     quic_config,
@@ -231,7 +232,7 @@ async fn dial(token: &JoinToken, address: SocketAddr, tasks: &TaskTracker) -> Re
 
     let crypto = tls::join_config(token.pinned_ca(), rejection).map_err(|error| broken(error.to_string()))?;
     let mut config = quinn::ClientConfig::new(Arc::new(crypto));
-    config.transport_config(quic_config::client(EndpointClosingFlag::default(), TrafficClass::Bulk));
+    config.transport_config(quic_config::client(EndpointCongestion::new(), TrafficClass::Bulk, Lane::Requests));
     let connection = endpoint
         .connect_with(config, address, &format!("join.{}.pollux", token.cluster))
         .map_err(|error| broken(error.to_string()))?

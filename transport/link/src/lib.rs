@@ -8,8 +8,8 @@
 //! size limit; each refusal is an error for the peer and is counted here.
 //!
 //! ```text
-//!   Endpoint ── call ────> dial: one connection per peer and class ──> frame ──> peer
-//!       │      └ open ──┘   (consensus and bulk apart, opened when needed)
+//!   Endpoint ── call ────> dial: one connection per peer and lane ───> frame ──> peer
+//!       │      └ open ──┘   (consensus, guests and copies apart, opened when needed)
 //!       └── accept ──> handshake: TLS, then version, cluster, identity ──> serve: one task per stream ──> Service
 //! ```
 //!
@@ -21,8 +21,10 @@ mod bandwidth;
 mod bulk_stream_session;
 mod ca;
 mod certificate;
-mod congestion_close_bypass;
+mod congestion;
 mod connection_id;
+mod copy_ports;
+mod copy_window;
 mod datagram_filter;
 mod dial;
 mod dial_errors;
@@ -36,6 +38,7 @@ mod identity;
 mod join_client;
 mod join_server;
 mod join_token;
+mod lane;
 mod listener;
 mod log_limiter;
 mod multilink;
@@ -63,6 +66,7 @@ pub use error::{
 pub use fault_injection::{LinkFault, LinkFaultDirection, LinkFaultKind};
 pub use identity::{IDENTITY_FILE, NodeIdentityError, NodeTlsIdentity};
 pub use join_client::{ClusterJoinError, JoinedNode, join};
+pub use lane::COPY_CONNECTIONS;
 pub use multilink::NodeAddresses;
 pub use node_key_pair::{NodeKeyPair, NodeKeyPairError, csr_public_key};
 pub use peer_role::{AllowedPeerRoles, PeerMembershipRole};

@@ -8,16 +8,19 @@
 //!   path_health   pure: which links to one peer work, and when to probe them
 //!   routes        the peers' addresses, and those that QUIC sees
 //!   datagrams     the formats of tunnelled datagrams and probes
-//!   router        sends, receives and probes
+//!   port          one UDP port, with a socket for each link
+//!   router        chooses links, and probes them
 //!   socket        the socket that QUIC uses
 //! ```
 
 mod datagrams;
 mod path_health;
+mod port;
 mod router;
 mod routes;
 mod socket;
 
-pub(crate) use router::{LinkRouter, open_socket};
+pub(crate) use port::LocalPort;
+pub(crate) use router::LinkRouter;
 pub use routes::NodeAddresses;
 pub(crate) use socket::MultiLinkSocket;

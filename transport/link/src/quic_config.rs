@@ -7,10 +7,11 @@ use quinn::{AckFrequencyConfig, EndpointConfig, IdleTimeout, MtuDiscoveryConfig,
 
 use crate::{
     certificate::sha256,
-    congestion_close_bypass::{CongestionControllerFactory, EndpointClosingFlag},
+    congestion::{CongestionControllerFactory, EndpointCongestion, MTU_MAX},
     connection_id::QuicConnectionIdGenerator,
     endpoint_counters::AtomicCounters,
     identity::NodeTlsIdentity,
+    lane::{COPY_CONNECTIONS, Lane},
     service_trait::TrafficClass,
     stream_allowance,
     tls::{TlsConfigBuildError, TlsConfigs},
@@ -33,15 +34,13 @@ pub const BULK_DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Initial estimate of the round trip time. Nodes are close to each other; with QUIC's default of 333 ms, the loss of
 /// the first datagram would cost a second.
 const INITIAL_RTT: Duration = Duration::from_millis(30);
-/// Size of the largest datagram, in bytes. Quinn passes up to ten to the kernel at once, and together they must stay
-/// below 64 KiB or the connection collapses; jumbo frames carry 6,500 with a margin.
-pub(crate) const MTU_MAX: u16 = 6500;
 /// Window of one stream, in bytes: it fills a gigabit link with a delay of 100 ms.
 const STREAM_WINDOW_BYTES: u32 = 16 << 20;
 /// Window of one connection, in bytes: enough for four full streams.
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 /// Maximum amount of data that was written to one connection and not acknowledged, in bytes. Less than the receiver
-/// would accept: data here has left the sender's own rate limit, and can no longer be prioritised.
+/// would accept: data here has left the sender's own rate limit, and can no longer be prioritised. The
+/// connections for copies divide it among themselves.
 const SEND_WINDOW_BYTES: u64 = 16 << 20;
 /// Number of unacknowledged packets that triggers a separate acknowledgement. With QUIC's default of one, each block
 /// sent to a replica would be acknowledged by a datagram of its own just before the answer that could carry the
@@ -63,7 +62,8 @@ pub(crate) const fn dial_timeout(class: TrafficClass) -> Duration {
 
 /// The smaller of both sides' idle timeouts applies, so the dialling side determines it by its class.
 fn transport(
-    closing: EndpointClosingFlag,
+    endpoint: Arc<EndpointCongestion>,
+    lane: Lane,
     idle: Duration,
     keep_alive: Option<Duration>,
     streams_max: usize,
@@ -72,6 +72,10 @@ fn transport(
     mtu.upper_bound(MTU_MAX);
     let streams_max = u32::try_from(streams_max).unwrap_or(u32::MAX);
     let idle_ms = u32::try_from(idle.as_millis()).unwrap_or(u32::MAX);
+    let send_window = match lane {
+        Lane::Copy(_) => SEND_WINDOW_BYTES / u64::from(COPY_CONNECTIONS),
+        Lane::Requests | Lane::GuestIo | Lane::Epochs | Lane::MigrationControl => SEND_WINDOW_BYTES,
+    };
     let mut acks = AckFrequencyConfig::default();
     acks.ack_eliciting_threshold(ACK_THRESHOLD.into()).max_ack_delay(Some(ACK_DELAY));
 
@@ -86,29 +90,30 @@ fn transport(
         .initial_rtt(INITIAL_RTT)
         .stream_receive_window(STREAM_WINDOW_BYTES.into())
         .receive_window(CONNECTION_WINDOW_BYTES.into())
-        .send_window(SEND_WINDOW_BYTES)
+        .send_window(send_window)
         .mtu_discovery_config(Some(mtu))
-        .congestion_controller_factory(Arc::new(CongestionControllerFactory { closing }));
+        .congestion_controller_factory(Arc::new(CongestionControllerFactory { endpoint, lane }));
     config
 }
 
 /// The transport of a dialling side. It accepts no streams from the other side, since each side dials for itself.
-pub(crate) fn client(closing: EndpointClosingFlag, class: TrafficClass) -> Arc<TransportConfig> {
+pub(crate) fn client(endpoint: Arc<EndpointCongestion>, class: TrafficClass, lane: Lane) -> Arc<TransportConfig> {
     let (idle, keep_alive) = match class {
         TrafficClass::Consensus => (CONSENSUS_IDLE, CONSENSUS_KEEP_ALIVE),
         TrafficClass::Bulk => (BULK_IDLE, BULK_KEEP_ALIVE),
     };
-    Arc::new(transport(closing, idle, Some(keep_alive), 0))
+    Arc::new(transport(endpoint, lane, idle, Some(keep_alive), 0))
 }
 
 /// The configuration for incoming connections.
 pub(crate) fn server(
     tls: &TlsConfigs,
-    closing: EndpointClosingFlag,
+    endpoint: Arc<EndpointCongestion>,
 ) -> Result<quinn::ServerConfig, TlsConfigBuildError> {
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(tls.server()?));
+    // Only the dialling side knows the lane.
     config
-        .transport_config(Arc::new(transport(closing, BULK_IDLE, None, stream_allowance::INITIAL)))
+        .transport_config(Arc::new(transport(endpoint, Lane::Requests, BULK_IDLE, None, stream_allowance::INITIAL)))
         .max_incoming(INCOMING_MAX)
         // Nodes do not change their address during a connection.
         .migration(false);

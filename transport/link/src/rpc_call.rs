@@ -72,7 +72,7 @@ impl QuicEndpoint {
             let key = self.connection_key(to.node, class);
             let connection = dial::connection(self.shared(), to, key, until).await?;
             let header = framing::request_header(RpcStreamKind::Call, method, &body, until);
-            match timeout_at(until, send_request(&connection, header, body.clone())).await {
+            match timeout_at(until, send_request(&connection.quinn, header, body.clone())).await {
                 Ok(Ok(streams)) => return Ok(streams),
                 Ok(Err(error)) => lost = error,
                 Err(_) => return Err(RpcNotSentReason::Deadline(deadline)),

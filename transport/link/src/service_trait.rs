@@ -16,7 +16,7 @@ use crate::{
     stream::{RecvStream, SendStream},
 };
 
-/// The class of a connection. Each class has its own connection, so that a bulk transfer cannot delay a heartbeat.
+/// The class of a connection. Each class has its own connections, so that a bulk transfer cannot delay a heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TrafficClass {

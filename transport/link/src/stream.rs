@@ -4,11 +4,17 @@
 use std::{
     io,
     pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     task::{Context, Poll},
 };
 
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::congestion::EndpointCongestion;
 
 /// The reset code of a sending half that was dropped unfinished.
 pub(crate) const DROPPED: u32 = 1;
@@ -69,9 +75,41 @@ impl From<quinn::ReadExactError> for PeerLinkStreamError {
     }
 }
 
+/// Shows that an outgoing connection is used. Its streams hold clones.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ConnectionUse {
+    was_used: Arc<AtomicBool>,
+}
+
+impl ConnectionUse {
+    /// True if there is another clone, or has been one since the last call.
+    pub(crate) fn take_recent_use(&self) -> bool {
+        self.was_used.swap(false, Ordering::Relaxed) || Arc::strong_count(&self.was_used) > 1
+    }
+}
+
+impl Drop for ConnectionUse {
+    fn drop(&mut self) {
+        // The data of a stream that has just ended may still be on its way.
+        self.was_used.store(true, Ordering::Relaxed);
+    }
+}
+
 /// Wraps both halves of a new QUIC stream.
 pub(crate) fn wrap((send, recv): (quinn::SendStream, quinn::RecvStream)) -> (SendStream, RecvStream) {
-    (SendStream { inner: send, ended: false }, RecvStream { inner: recv })
+    (
+        SendStream { inner: send, ended: false, congestion: None, _in_use: None },
+        RecvStream { inner: recv, _in_use: None },
+    )
+}
+
+/// Like [`wrap`], for a session that keeps its connection open.
+pub(crate) fn wrap_session(
+    (send, recv): (quinn::SendStream, quinn::RecvStream),
+    in_use: &ConnectionUse,
+) -> (SendStream, RecvStream) {
+    let send = SendStream { inner: send, ended: false, congestion: None, _in_use: Some(in_use.clone()) };
+    (send, RecvStream { inner: recv, _in_use: Some(in_use.clone()) })
 }
 
 /// The sending half.
@@ -79,6 +117,9 @@ pub(crate) fn wrap((send, recv): (quinn::SendStream, quinn::RecvStream)) -> (Sen
 pub struct SendStream {
     inner: quinn::SendStream,
     ended: bool,
+    /// Set for a session.
+    pub(crate) congestion: Option<Arc<EndpointCongestion>>,
+    _in_use: Option<ConnectionUse>,
 }
 
 impl SendStream {
@@ -143,6 +184,13 @@ impl SendStream {
         let _ = self.inner.reset(code.into());
     }
 
+    /// Says that a guest waits for this session. For some seconds, this node's copies then keep the link's queue short.
+    pub fn note_guest_traffic(&self) {
+        if let Some(congestion) = &self.congestion {
+            congestion.note_guest_traffic();
+        }
+    }
+
     /// Streams with a higher priority go first on their connection. The default is 0.
     pub fn set_priority(&mut self, priority: i32) {
         let _ = self.inner.set_priority(priority);
@@ -176,6 +224,7 @@ impl AsyncWrite for SendStream {
 #[derive(Debug)]
 pub struct RecvStream {
     inner: quinn::RecvStream,
+    _in_use: Option<ConnectionUse>,
 }
 
 impl RecvStream {

@@ -159,6 +159,7 @@ impl InboundConnection {
             return; // The peer has given up already.
         }
         self.shared.counters.sessions_served.increment();
+        send.congestion = Some(self.shared.congestion.clone());
         self.shared.service.session(self.peer, request.method, header, send, recv).await;
     }
 

@@ -54,6 +54,12 @@ pub const REPLICA: u16 = 67;
 pub const SCREEN: u16 = 68;
 /// Daemon: like [`FORWARD`], with the name of the remote user.
 pub const FORWARD_FOR: u16 = 69;
+/// Daemon session: a further stream of a [`REPLICA`] session, for copies.
+pub const REPLICA_COPY: u16 = 70;
+/// Daemon session: each byte is returned, to measure the round trip.
+pub const LINK_ECHO: u16 = 71;
+/// Daemon session: all data is dropped, to measure the throughput.
+pub const LINK_DISCARD: u16 = 72;
 
 /// The size limit of a method's requests and responses.
 #[must_use]

@@ -120,34 +120,27 @@ impl HugePageCollapser {
         Ok(HugePageProgress::Unfinished)
     }
 
-    /// True if [`Self::allocate`] has nothing to do for these small pages.
-    #[must_use]
-    pub fn has_allocated(&self, pages: Range<u64>) -> bool {
-        self.covering(pages).all(|page| self.collapsed.contains(page))
-    }
-
     /// Allocates the huge pages that cover these small ones, without changing their content. Blocks like a step.
+    /// Several threads may do so at once; steps learn nothing of it.
     ///
     /// # Errors
     /// The host has no free huge page, the process has exited, or this one lacks `CAP_SYS_NICE`.
-    pub fn allocate(&mut self, memory: &GuestMemory, pages: Range<u64>) -> io::Result<()> {
+    pub fn allocate(&self, memory: &GuestMemory, pages: Range<u64>) -> io::Result<()> {
         for page in self.covering(pages) {
-            if self.collapsed.contains(page) {
-                continue;
-            }
             // The kernel does not collapse a range that is all holes, and reading a hole fills it.
             memory.read_page(page * HUGE / PAGE, &mut [0; PAGE_BYTES]);
             match self.collapse(page) {
                 // A busy page is left to the first pass after the guest has resumed.
                 Err(error) if Errno::from_io_error(&error) != Some(Errno::AGAIN) => return Err(error),
-                Ok(()) | Err(_) => self.collapsed.insert(page),
+                Ok(()) | Err(_) => {}
             }
         }
         Ok(())
     }
 
     /// The numbers of the huge pages that cover these small ones.
-    fn covering(&self, pages: Range<u64>) -> Range<u64> {
+    #[must_use]
+    pub fn covering(&self, pages: Range<u64>) -> Range<u64> {
         pages.start * PAGE / HUGE..(pages.end * PAGE).div_ceil(HUGE).min(self.collapsed.pages())
     }
 

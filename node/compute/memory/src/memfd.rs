@@ -14,6 +14,9 @@ use rustix::{
 
 use crate::{HUGE_PAGE_BYTES, PAGE, background_release, sys::SharedMapping};
 
+/// Shorter runs of pages are written to the file, which takes one system call instead of two.
+const MAPPED_WRITE_PAGES_MIN: u64 = 64;
+
 /// Maximum guest memory in bytes: 16 TiB. Anything larger is a configuration error.
 pub const GUEST_BYTES_MAX: u64 = 16 << 40;
 
@@ -206,9 +209,7 @@ impl GuestMemory {
         self.mapping().copy_in(self.offset(page..page + 1), bytes);
     }
 
-    /// Replaces consecutive pages from `first`; for a sink, like [`write_page`](Self::write_page). Writes to the file
-    /// instead of the mapping, which avoids faulting and zeroing each page: for new memory that costs more than the
-    /// copy.
+    /// Replaces consecutive pages from `first`; for a sink, like [`write_page`](Self::write_page).
     ///
     /// # Errors
     /// The kernel is out of memory.
@@ -222,6 +223,15 @@ impl GuestMemory {
 
         let failed =
             |errno: Errno| GuestMemoryError::Write { name: self.name.clone(), first, end, source: errno.into() };
+        // Writes to the file take turns under its lock, whereas several threads can copy through the mapping. But that
+        // would zero new pages first, which costs more than the copy.
+        if end - first >= MAPPED_WRITE_PAGES_MIN && self.next_data(first) == first {
+            let offset = self.offset(first..end);
+            self.mapping().populate(offset, content.len()).map_err(failed)?;
+            self.mapping().copy_in(offset, content);
+            return Ok(());
+        }
+
         let mut done = 0;
         while done < content.len() {
             match rustix::io::pwrite(self.fd(), &content[done..], first * PAGE + done as u64) {

@@ -125,6 +125,13 @@ impl SharedMapping {
         unsafe { std::ptr::copy_nonoverlapping(self.start.as_ptr().add(offset), into.as_mut_ptr(), into.len()) }
     }
 
+    /// Maps the pages of a range for writing, all at once instead of by a fault for each.
+    pub(crate) fn populate(&self, offset: usize, bytes: usize) -> Result<(), Errno> {
+        assert!(offset <= self.length && bytes <= self.length - offset, "a range beyond the mapping");
+        // SAFETY: the range is within this mapping, and this advice changes no byte of it.
+        unsafe { rustix::mm::madvise(self.start.as_ptr().add(offset).cast(), bytes, Advice::LinuxPopulateWrite) }
+    }
+
     /// Copies bytes in.
     pub(crate) fn copy_in(&self, offset: usize, from: &[u8]) {
         assert!(offset <= self.length && from.len() <= self.length - offset, "a copy beyond the mapping");

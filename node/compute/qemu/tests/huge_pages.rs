@@ -31,13 +31,12 @@ async fn allocated_huge_pages_keep_their_content_and_survive_writes() {
     let fixture = QemuFixture::new();
     let memory = memory();
     let machine = fixture.start(&memory, Sector, Fresh).await;
-    let mut collapser = HugePageCollapser::new(machine.child().pid(), &memory).unwrap();
+    let collapser = HugePageCollapser::new(machine.child().pid(), &memory).unwrap();
     memory.write_pages(1030, &[7; 4096]).unwrap();
     let huge_before = huge_bytes(&machine);
 
     collapser.allocate(&memory, 1500..1600).unwrap();
-    assert!(collapser.has_allocated(1024..2048) && !collapser.has_allocated(1024..2049));
-    memory.write_pages(1500, &[9; 4096]).unwrap();
+    memory.write_pages(1500, &vec![9; 100 * 4096]).unwrap();
     memory.write_zeros(1501..1600).unwrap();
 
     assert_eq!(huge_bytes(&machine), huge_before + 2 * HUGE);

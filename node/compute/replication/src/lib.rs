@@ -6,7 +6,7 @@
 //! abort.
 //!
 //! ```text
-//!   GuestState -> PageSet -> PageStream x 4 -> QUIC, bulk connection -> sink -> GuestState
+//!   GuestState -> PageSet -> PageStream x 4 -> QUIC, 4 connections ---> sink -> GuestState
 //!       |                                                                ^
 //!       `----- device state, console ---> control stream ----------------'
 //! ```
@@ -34,7 +34,7 @@ mod standby_receiver;
 
 use std::{sync::Arc, time::Duration};
 
-use pollux_link::{BandwidthBudget, PeerAddress, QuicEndpoint, TrafficClass};
+use pollux_link::{BandwidthBudget, COPY_CONNECTIONS, PeerAddress, QuicEndpoint, TrafficClass};
 use pollux_vm::Millis;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument;
@@ -48,7 +48,9 @@ pub use guest_traits::{
 };
 pub use memory_verification::{MemoryVerifyProgress, PagesOutOfRange};
 pub use migration_sender::MigrationSource;
-pub use primary::{LockstepPrimary, PairChangePauseRequest, PairSuccessorSession, PreviousPairFinalEpoch};
+pub use primary::{
+    LockstepPrimary, PairChangePauseRequest, PairSuccessorSession, PreviousPairFinalEpoch, ROUND_TRIP_MS_MAX,
+};
 pub use source_streams::{ReplicationSourceParams, STREAMS};
 pub use standby_receiver::{ExpectedSourceSession, PreviousPairGuestCopy, ReplicationSink, STREAMS_MAX, refuse};
 
@@ -71,12 +73,18 @@ impl ReplicationServices {
         self.tasks.spawn(work.in_current_span());
     }
 
-    /// Bytes sent to a node over the bulk connection.
+    /// Bytes sent to a node over the connection of control streams and epochs.
     fn sent_bytes(&self, to: &PeerAddress) -> u64 {
         self.endpoint.path_stats(to.node, TrafficClass::Bulk).map_or(0, |path| path.sent_bytes)
     }
 
-    /// The mean time of the last round trips over that connection.
+    /// Bytes sent to a node over the connections for copies.
+    fn copied_bytes(&self, to: &PeerAddress) -> u64 {
+        let path = |stream| self.endpoint.for_copy(stream).path_stats(to.node, TrafficClass::Bulk);
+        (0..COPY_CONNECTIONS).filter_map(path).map(|path| path.sent_bytes).sum()
+    }
+
+    /// The mean time of the last round trips over the connection of control streams and epochs.
     fn round_trip(&self, to: &PeerAddress) -> Duration {
         Duration::from_micros(self.endpoint.path_stats(to.node, TrafficClass::Bulk).map_or(0, |path| path.rtt_us))
     }

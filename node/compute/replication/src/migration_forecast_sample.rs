@@ -8,7 +8,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use pollux_link::{PeerAddress, RecvStream, SendStream};
+use pollux_link::{COPY_CONNECTIONS, PeerAddress, RecvStream, SendStream};
 use pollux_memory::PageSet;
 use pollux_state::{
     id::{Generation, OpId, Owner, VmId},
@@ -163,7 +163,8 @@ pub(crate) fn distinct_pages(rate: f64, set: f64, seconds: f64) -> f64 {
 /// The populated pages of at most [`SAMPLE_CHUNKS`] chunks, spread evenly over those that have any. A chunk is a range
 /// of `CHUNK_PAGES` pages. Spreading them makes the sample typical of the whole memory.
 fn sample_pages(populated: &PageSet) -> PageSet {
-    let chunks: BTreeSet<u64> = populated.iter().map(|page| page / CHUNK_PAGES).collect();
+    let chunks: BTreeSet<u64> =
+        populated.runs().flat_map(|run| run.start / CHUNK_PAGES..run.end.div_ceil(CHUNK_PAGES)).collect();
     let step = chunks.len().div_ceil(SAMPLE_CHUNKS).max(1);
     let mut set = PageSet::empty(populated.pages());
     for chunk in chunks.into_iter().step_by(step) {
@@ -201,8 +202,8 @@ async fn send(
     let header = Bytes::from(header);
     let mut streams = Vec::new();
     let mut replies = Vec::new();
-    for _ in 0..STREAMS {
-        let open = services.endpoint.open(to, VM_PROBE, header.clone(), PRIORITY, OPEN_TIMEOUT).await;
+    for stream in 0..COPY_CONNECTIONS {
+        let open = services.endpoint.for_copy(stream).open(to, VM_PROBE, header.clone(), PRIORITY, OPEN_TIMEOUT).await;
         let (send, recv) = open.map_err(ReplicationError::TargetUnreachable)?;
         streams.push(Arc::new(Mutex::new(PageStream::new(send, &session))));
         replies.push(recv);

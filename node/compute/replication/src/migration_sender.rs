@@ -34,7 +34,7 @@ use super::{
     dirty_page_readers::DirtyPageReader,
     micros,
     page_stream::{self, DELIVERY_TIMEOUT_MS, PageSendLimiter, PrecopyRoundCounters, with_stall_timeout},
-    source_streams::ReplicationStreams,
+    source_streams::{PageTraffic, ReplicationStreams},
 };
 
 /// Interval between progress reports of a round, in milliseconds.
@@ -177,7 +177,8 @@ impl MigrationSourceSession {
         *self.pending_pages.lock().await = self.guest.populated().await?;
 
         failpoints::at(Failpoint::Connect).await;
-        let (connection, replies) = ReplicationStreams::open(&self.services, &self.to, &self.header).await?;
+        let (connection, replies) =
+            ReplicationStreams::open(&self.services, &self.to, &self.header, PageTraffic::Copy).await?;
         self.connection.set(connection).map_err(|_| ReplicationError::AlreadyConnected)?;
         Ok(replies)
     }
@@ -281,7 +282,7 @@ impl MigrationSourceSession {
         limiter: &PageSendLimiter,
     ) -> Result<()> {
         let set = std::mem::replace(&mut *self.pending_pages.lock().await, PageSet::empty(self.header.pages));
-        let streams = &self.streams()?.streams;
+        let streams = &self.streams()?.pages();
         let memory = self.guest.memory();
         page_stream::send(&self.services.tasks, &self.cancel, streams, round, set, memory, counters, limiter).await
     }

@@ -1,7 +1,7 @@
 //! Page transfer: encodes a page set into frames on several streams, and writes frames into memory.
 //!
-//! Memory is divided into chunks of [`CHUNK_PAGES`] pages. A chunk always uses the same stream: its number modulo the
-//! stream count. Frames are ordered only within a stream, so this keeps an older copy of a page from arriving after a
+//! The streams take turns by huge page, so that each can allocate its own on the receiver, and a page always uses the
+//! same stream. Frames are ordered only within a stream, so this keeps an older copy of a page from arriving after a
 //! newer one.
 
 use std::{
@@ -36,6 +36,8 @@ use super::{PagedMemory, ReplicableGuest, ReplicationError, ReplicationServices,
 
 /// Pages per chunk: all of them fit into one frame.
 pub(crate) const CHUNK_PAGES: u64 = 256;
+/// Consecutive pages that use the same stream.
+const SHARD_PAGES: u64 = (pollux_memory::HUGE_PAGE_BYTES / PAGE_BYTES) as u64;
 
 /// Time without progress after which a target has stalled, in milliseconds: its daemon answers, but does not read. A
 /// link of 0.5 Mbit/s delivers a part of each stream in half of this time.
@@ -95,7 +97,7 @@ fn parts(mut frame: Bytes) -> impl Iterator<Item = Bytes> {
 pub(crate) struct PageSendLimiter {
     /// Each frame waits for all of these, in order.
     budgets: Vec<Arc<BandwidthBudget>>,
-    /// Bytes that the connection has sent so far, for all users.
+    /// Bytes that the connections have sent so far, for all users.
     sent_bytes: Arc<dyn Fn() -> u64 + Send + Sync>,
     /// Maximum time for which traffic of higher priority may block this one, in milliseconds.
     starved_ms_max: u64,
@@ -105,7 +107,8 @@ impl PageSendLimiter {
     /// For data that a guest or a user waits for: no rate limit, and starvation is tolerated no longer than a stall.
     pub(crate) fn urgent(services: &ReplicationServices, to: PeerAddress) -> Self {
         let services = services.clone();
-        Self { budgets: Vec::new(), sent_bytes: Arc::new(move || services.sent_bytes(&to)), starved_ms_max: 0 }
+        let sent_bytes = Arc::new(move || services.sent_bytes(&to) + services.copied_bytes(&to));
+        Self { budgets: Vec::new(), sent_bytes, starved_ms_max: 0 }
     }
 
     /// For the memory of a running guest: within a user's `bandwidth`, in bytes per second, and the node's limit.
@@ -312,7 +315,7 @@ struct PageStreamShard {
 
 impl PageStreamShard {
     fn contains(self, page: u64) -> bool {
-        (page / CHUNK_PAGES) % self.streams == self.stream
+        (page / SHARD_PAGES) % self.streams == self.stream
     }
 }
 
@@ -512,8 +515,8 @@ mod tests {
             let carriers = (0..streams).filter(|stream| PageStreamShard { stream: *stream, streams }.contains(page));
             assert_eq!(carriers.count(), 1, "page {page}");
         }
-        assert!(PageStreamShard { stream: 0, streams }.contains(255));
-        assert!(PageStreamShard { stream: 1, streams }.contains(256));
+        assert!(PageStreamShard { stream: 0, streams }.contains(511));
+        assert!(PageStreamShard { stream: 1, streams }.contains(512));
     }
 
     #[test]

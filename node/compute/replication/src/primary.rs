@@ -54,6 +54,7 @@ use epoch::{EpochOutcome, SecondaryBacklog};
 use initial_copy::LockstepInitialCopy;
 use pair_change::PairChangeState;
 
+pub use self::initial_copy::ROUND_TRIP_MS_MAX;
 pub use copy_to_successor::PairSuccessorSession;
 pub use pair_change::{PairChangePauseRequest, PreviousPairFinalEpoch};
 
@@ -64,7 +65,7 @@ use super::{
     lockstep_flow_control::{BackpressurePauseMeter, LinkSpeedEstimate},
     memory_verification::MemoryVerifier,
     page_stream::{self, PageSendLimiter, PrecopyRoundCounters, with_stall_timeout},
-    source_streams::ReplicationStreams,
+    source_streams::{PageTraffic, ReplicationStreams},
 };
 
 /// Minimum checkpoint interval for a guest without output: no client would miss that work after a failover.
@@ -393,8 +394,8 @@ impl PrimarySession {
 
     /// Opens the streams to the secondary, and starts a task that reads its replies. That task reports the secondary as
     /// lost when the replies end.
-    async fn connect(self: &Arc<Self>) -> Result<()> {
-        let (connection, replies) = ReplicationStreams::open(&self.services, &self.to, &self.header).await?;
+    async fn connect(self: &Arc<Self>, traffic: PageTraffic) -> Result<()> {
+        let (connection, replies) = ReplicationStreams::open(&self.services, &self.to, &self.header, traffic).await?;
         self.connection.set(connection).map_err(|_| ReplicationError::AlreadyConnected)?;
         let listening = self.clone();
         self.services.spawn(self.lost.clone().run_until_cancelled_owned(async move {
@@ -627,7 +628,7 @@ impl PrimarySession {
         counters: Arc<PrecopyRoundCounters>,
     ) -> Result<u64> {
         let round = u32::try_from(round).unwrap_or(u32::MAX);
-        let streams = &self.streams()?.streams;
+        let streams = &self.streams()?.pages();
         page_stream::send(&self.services.tasks, &self.lost, streams, round, set, memory, &counters, limiter).await?;
         Ok(counters.sent().wire_bytes)
     }

@@ -1,9 +1,20 @@
 //! The streams from a guest's node to the receiver of its copy: one for control, several for pages.
+//!
+//! The pages of a running guest are spread over the connections for copies. Epochs have the connection of the control
+//! stream, where no copy delays them.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
-use pollux_link::{PeerAddress, PeerSessionOpenError, RecvStream, SendStream};
+use futures::future::try_join_all;
+use parking_lot::Mutex as SyncMutex;
+use pollux_link::{COPY_CONNECTIONS, PeerAddress, PeerSessionOpenError, QuicEndpoint, RecvStream, SendStream};
 use pollux_vm::{
     VmEvent,
     migration_messages::{ControlStreamHeader, MessageToTarget, PageStreamHeader},
@@ -20,15 +31,16 @@ use tokio::{
 
 use super::{ReplicableGuest, ReplicationServices, Result, control_stream::send_message, page_stream::PageStream};
 
-/// Page streams per migration: as many as a small host can encode in parallel, with some margin for the link.
-pub const STREAMS: u16 = 4;
+/// Page streams per migration: one for each connection.
+pub const STREAMS: u16 = COPY_CONNECTIONS as u16;
 /// Maximum time to open one stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time to send the last message.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Control messages go before requests between daemons (priority 0), and those before pages.
+/// Control messages go before the pages of epochs. Other pages share their connections equally with the copies of
+/// replicas.
 const CONTROL_PRIORITY: i32 = 10;
-const PAGES_PRIORITY: i32 = -10;
+const PAGES_PRIORITY: i32 = 0;
 
 /// The parameters of a session that sends a guest to another node.
 pub struct ReplicationSourceParams {
@@ -44,10 +56,58 @@ pub struct ReplicationSourceParams {
     pub events: mpsc::Sender<VmEvent>,
 }
 
+/// The pages that a set of streams carries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PageTraffic {
+    /// A migration, or the initial copy for lockstep.
+    Copy,
+    Epochs,
+}
+
+pub(crate) type PageStreams = Arc<[Arc<Mutex<PageStream>>]>;
+
 pub(crate) struct ReplicationStreams {
-    /// Lock order: this, then one of `streams`.
+    /// Lock order: this, then one of `pages`.
     pub(crate) control: Mutex<SendStream>,
-    pub(crate) streams: Vec<Arc<Mutex<PageStream>>>,
+    pages: SyncMutex<PageStreams>,
+    /// Frames of the page streams that have ended.
+    earlier_frames: AtomicU64,
+}
+
+/// Opens one stream. The first attempt may hit the old connection of a daemon that has restarted.
+async fn open_stream(
+    endpoint: &QuicEndpoint,
+    to: &PeerAddress,
+    kind: u16,
+    header: Bytes,
+    priority: i32,
+) -> Result<(SendStream, RecvStream), PeerSessionOpenError> {
+    match endpoint.open(to, kind, header.clone(), priority, OPEN_TIMEOUT).await {
+        Err(PeerSessionOpenError::Lost { .. }) => endpoint.open(to, kind, header, priority, OPEN_TIMEOUT).await,
+        opened => opened,
+    }
+}
+
+async fn open_page_streams(
+    services: &ReplicationServices,
+    to: &PeerAddress,
+    session: &ControlStreamHeader,
+    traffic: PageTraffic,
+) -> Result<PageStreams> {
+    let open = async |stream: u8| -> Result<_> {
+        // Streams may arrive in any order, so each names its session, and the log `index` that the receiver must have
+        // applied to know of it.
+        let ControlStreamHeader { vm, op, index, .. } = *session;
+        let header = PageStreamHeader { vm, op, index, stream: stream.into() };
+        let header = cbor_record::encode(&header, EncodedSizeLimit::Control)?;
+        let endpoint = match traffic {
+            PageTraffic::Copy => services.endpoint.for_copy(stream),
+            PageTraffic::Epochs => services.endpoint.clone(),
+        };
+        let (send, _) = open_stream(&endpoint, to, VM_PAGES, header.into(), PAGES_PRIORITY).await?;
+        Ok(Arc::new(Mutex::new(PageStream::new(send, session))))
+    };
+    Ok(try_join_all((0..COPY_CONNECTIONS).map(open)).await?.into())
 }
 
 impl ReplicationStreams {
@@ -56,28 +116,35 @@ impl ReplicationStreams {
         services: &ReplicationServices,
         to: &PeerAddress,
         session: &ControlStreamHeader,
+        traffic: PageTraffic,
     ) -> Result<(Self, RecvStream)> {
         let header = cbor_record::encode(session, EncodedSizeLimit::Control)?;
-        let open = |kind, header: Vec<u8>, priority| {
-            services.endpoint.open(to, kind, Bytes::from(header), priority, OPEN_TIMEOUT)
-        };
-        // The first attempt may hit the old connection of a daemon that has restarted.
-        let opened = match open(VM_CONTROL, header.clone(), CONTROL_PRIORITY).await {
-            Err(PeerSessionOpenError::Lost { .. }) => open(VM_CONTROL, header, CONTROL_PRIORITY).await,
-            opened => opened,
-        };
-        let (control, replies) = opened?;
+        let (control, replies) =
+            open_stream(&services.endpoint, to, VM_CONTROL, header.into(), CONTROL_PRIORITY).await?;
+        let pages = SyncMutex::new(open_page_streams(services, to, session, traffic).await?);
+        Ok((Self { control: Mutex::new(control), pages, earlier_frames: AtomicU64::new(0) }, replies))
+    }
 
-        let mut streams = Vec::new();
-        for stream in 0..STREAMS {
-            // Streams may arrive in any order, so each names its session, and the log `index` that the receiver must
-            // have applied to know of it.
-            let ControlStreamHeader { vm, op, index, .. } = *session;
-            let header = cbor_record::encode(&PageStreamHeader { vm, op, index, stream }, EncodedSizeLimit::Control)?;
-            let (send, _) = open(VM_PAGES, header, PAGES_PRIORITY).await?;
-            streams.push(Arc::new(Mutex::new(PageStream::new(send, session))));
+    pub(crate) fn pages(&self) -> PageStreams {
+        self.pages.lock().clone()
+    }
+
+    /// Replaces the streams of the initial copy with those for epochs. The receiver must have confirmed all frames so
+    /// far, and none may be sent meanwhile: an older copy of a page could otherwise arrive after a newer one.
+    pub(crate) async fn switch_to_epochs(
+        &self,
+        services: &ReplicationServices,
+        to: &PeerAddress,
+        session: &ControlStreamHeader,
+    ) -> Result<()> {
+        let for_epochs = open_page_streams(services, to, session, PageTraffic::Epochs).await?;
+        let ended = std::mem::replace(&mut *self.pages.lock(), for_epochs);
+        for stream in ended.iter() {
+            let mut stream = stream.lock().await;
+            stream.finish();
+            self.earlier_frames.fetch_add(stream.frames(), Ordering::Relaxed);
         }
-        Ok((Self { control: Mutex::new(control), streams }, replies))
+        Ok(())
     }
 
     /// Sends a final message and closes. Nothing depends on its delivery, since the log decides.
@@ -89,7 +156,7 @@ impl ReplicationStreams {
             // `PairChanged` says that a new pair takes over and this node is alive. Page streams that are merely
             // dropped would be reset, and the peer could consider this node lost before it reads the message.
             if *last_message == MessageToTarget::PairChanged {
-                for stream in &self.streams {
+                for stream in self.pages().iter() {
                     stream.lock().await.finish();
                 }
             }
@@ -99,8 +166,8 @@ impl ReplicationStreams {
 
     /// Frames sent over all page streams so far.
     pub(crate) async fn frames(&self) -> u64 {
-        let mut frames = 0;
-        for stream in &self.streams {
+        let mut frames = self.earlier_frames.load(Ordering::Relaxed);
+        for stream in self.pages().iter() {
             frames += stream.lock().await.frames();
         }
         frames

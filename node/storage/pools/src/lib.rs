@@ -256,6 +256,11 @@ impl NodeStorage {
         }
     }
 
+    /// Adds a stream for copies to such a session.
+    pub fn accept_copy_stream(&self, peer: VerifiedPeer, header: &bytes::Bytes, send: SendStream, recv: RecvStream) {
+        pollux_volume::accept_copy_stream(&self.inner.registry, &peer, header, send, recv);
+    }
+
     /// The status of a volume that is in use here.
     #[must_use]
     pub fn status(&self, volume: VolumeId) -> Option<VolumeStatus> {

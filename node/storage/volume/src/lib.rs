@@ -17,6 +17,7 @@
 pub mod fuzzing;
 
 mod activity_log;
+mod copy_stream_inbox;
 mod local;
 mod nvram;
 mod provider;
@@ -41,7 +42,7 @@ pub use registry::{PoolFull, ReplicaRegistry, boot_id};
 pub use replica_client::{ReplicaClient, ReplicaReply, ReplicaRequest, ReplicaSessionLost};
 pub use session::{
     BYTES_IN_FLIGHT_MAX, OPEN_TIMEOUT, REQUESTS_IN_FLIGHT_MAX, RemoteReplica, RemoteReplicaOpenError,
-    ReplicaSessionEndReason, serve,
+    ReplicaSessionEndReason, accept_copy_stream, serve,
 };
 pub use session_claim::{
     LocalReplicaOpenParams, OpenedReplicaSession, ReplicaClaim, ReplicaSessionAuthorizer, ReplicaSessionId,

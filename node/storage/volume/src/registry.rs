@@ -26,6 +26,7 @@ use crate::{
         frames::ActivityLogCorruption,
         ledger::ActivityLog,
     },
+    copy_stream_inbox::CopyStreamInboxes,
     local::{
         LocalReplica,
         replica_server::LocalReplicaIoHandler,
@@ -54,6 +55,7 @@ struct ReplicaRegistryInner {
     boot: String,
     tasks: TaskTracker,
     entries: Mutex<ReplicaRegistryEntries>,
+    copy_streams: CopyStreamInboxes,
     #[cfg(test)]
     fault: Option<InjectedFencingDefect>,
 }
@@ -133,6 +135,10 @@ impl ReplicaRegistry {
     #[must_use]
     pub fn new(boot: String) -> Self {
         Self { inner: Arc::new(ReplicaRegistryInner { boot, ..ReplicaRegistryInner::default() }) }
+    }
+
+    pub(crate) fn copy_streams(&self) -> &CopyStreamInboxes {
+        &self.inner.copy_streams
     }
 
     /// Begins a session with the replica at `location` once nothing of an older one is in flight. Dropping the future

@@ -55,6 +55,12 @@ pub trait ReplicaClient: Send {
     /// The owner limits the number of requests in flight and the bytes of their data.
     fn submit(&mut self, request: ReplicaRequest);
 
+    /// Like [`Self::submit`], for the reads and writes that copy data from one replica to another. They should not
+    /// delay the others.
+    fn submit_copy(&mut self, request: ReplicaRequest) {
+        self.submit(request);
+    }
+
     /// Begins submitted requests and appends answers to `done`: `Ready(Ok)` if there was at least one. `Pending`: the
     /// task is woken when there may be more, even if nothing is in flight.
     ///

@@ -2,6 +2,7 @@
 
 use crate::fixture::*;
 use pollux_disk::ReadSegment;
+use pollux_link::{COPY_CONNECTIONS, TrafficClass};
 use pollux_mirror::{
     ChangeId, ChangedBlocksUpdate, EXTENT_BYTES, ExtentSet, RangeDigestAlgorithm, ReplicaOp, ReplicaOpError,
     ReplicaOpTag, VolumeChunkSet, WriteKind,
@@ -194,4 +195,65 @@ async fn session_ends_with_its_link_or_either_side() {
     b.endpoint.close().await;
     let reason = wait_for_close(&mut client).await;
     assert!(reason.starts_with("replica-7 on node-2: "), "{reason}");
+}
+
+/// Sends one request of a copy for each of the first sixteen blocks, and returns their results.
+async fn copy_blocks(
+    client: &mut RemoteReplica,
+    op: ReplicaOp,
+    seed: u8,
+) -> Vec<Result<Vec<ReadSegment>, ReplicaOpError>> {
+    for block in 0..16 {
+        let data =
+            if op == ReplicaOp::Read { Vec::new() } else { vec![ReadSegment::Data(pattern(BLOCK, seed).into())] };
+        let range = block * BLOCK as u64..(block + 1) * BLOCK as u64;
+        client.submit_copy(ReplicaRequest { tag: ReplicaOpTag(block), op: op.clone(), range, data });
+    }
+    wait_for_replies(client, 16).await.unwrap().into_iter().map(|reply| reply.outcome).collect()
+}
+
+const BLOCK: usize = 64 << 10;
+const COPY: ReplicaOp = ReplicaOp::Copy { read: ReplicaOpTag(0) };
+
+/// Copies until every connection for copies has carried a block.
+async fn open_copy_streams(client: &mut RemoteReplica, from: &TestReplicaNode, to: &TestReplicaNode) {
+    let has_copied = |stream| {
+        let path = from.endpoint.for_copy(stream).path_stats(to.to().node, TrafficClass::Bulk);
+        path.is_some_and(|path| path.sent_bytes > BLOCK as u64)
+    };
+    let copying = async {
+        while !(0..COPY_CONNECTIONS).all(has_copied) {
+            assert!(copy_blocks(client, COPY, 1).await.iter().all(Result::is_ok));
+        }
+    };
+    tokio::time::timeout(TEST_TIMEOUT, copying).await.expect("the streams for copies open");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copies_in_both_directions_leave_the_connection_of_guests_alone() {
+    let (a, b) = pair();
+    let mut client = RemoteReplica::open(&a.endpoint, &b.to(), &claim(1, 1)).await.unwrap().client;
+    open_copy_streams(&mut client, &a, &b).await;
+    let traffic =
+        || a.endpoint.path_stats(b.to().node, TrafficClass::Bulk).map(|path| path.sent_bytes + path.received_bytes);
+    let before = traffic().unwrap();
+
+    assert!(copy_blocks(&mut client, COPY, 7).await.iter().all(Result::is_ok));
+    let blocks = copy_blocks(&mut client, ReplicaOp::Read, 0).await;
+
+    assert!(blocks.into_iter().all(|block| ReadSegment::concat(&block.unwrap()) == pattern(BLOCK, 7)));
+    assert!(traffic().unwrap() - before < BLOCK as u64);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copies_of_a_former_writer_are_fenced() {
+    let (a, b) = pair();
+    let mut former = RemoteReplica::open(&a.endpoint, &b.to(), &claim(1, 1)).await.unwrap().client;
+    open_copy_streams(&mut former, &a, &b).await;
+    let mut current = RemoteReplica::open(&a.endpoint, &b.to(), &claim(1, 2)).await.unwrap().client;
+
+    let outcomes = copy_blocks(&mut former, COPY, 9).await;
+
+    assert!(outcomes.iter().all(|outcome| *outcome == Err(ReplicaOpError::Fenced)), "{outcomes:?}");
+    assert_eq!(read(&mut current, 0..BLOCK as u64).await, pattern(BLOCK, 1));
 }

@@ -12,13 +12,15 @@ use super::cpu_profile::{SAMPLES_PER_S, StackSample};
 const TOKIO_WORKER: &[&str] = &["tokio::runtime::scheduler::multi_thread::worker::"];
 const TOKIO_TASK: &[&str] = &["tokio::runtime::task::core::Core<T,S>::poll"];
 /// A write to a memory file holds the file's lock.
-const MEMORY_FILE_WRITE: &[&str] = &["shmem_file_write_iter", "shmem_fallocate"];
+const MEMORY_FILE_WRITE: &[&str] = &["shmem_file_write_iter", "shmem_fallocate", "shmem_file_llseek"];
+/// A page stream waits while another thread does this for it.
+const HUGE_PAGE_ALLOCATION: &[&str] = &["madvise_collapse"];
 const QUIC_ENDPOINT: &[&str] = &["quinn::endpoint::"];
 /// The task of a connection holds its lock, and so does each read and write of one of its streams.
 const QUIC_CONNECTION: &[&str] =
     &["quinn::connection::", "quinn::recv_stream::", "quinn::send_stream::", "quinn_proto::connection::"];
 /// The tasks of which each stream of a copy has one.
-const COPY_STREAM: &[&str] = &["page_stream::", "pollux_wire::page::", "copy_stream::"];
+const COPY_STREAM: &[&str] = &["page_stream::", "pollux_wire::page::"];
 const COPY_STREAMS: u32 = 4;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -83,6 +85,9 @@ fn resources(sample: &StackSample, is_on_worker: bool) -> Vec<SerialResource> {
     let mut resources = Vec::new();
     if is_in(MEMORY_FILE_WRITE) {
         resources.push(SerialResource::MemoryFileLock);
+    }
+    if is_in(HUGE_PAGE_ALLOCATION) {
+        return vec![SerialResource::CopyStream];
     }
     if !is_on_worker {
         resources.push(thread);

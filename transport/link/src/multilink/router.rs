@@ -1,28 +1,19 @@
-//! Sends and receives datagrams on one UDP socket for each link, and probes the links.
+//! Chooses the link of each datagram, and probes the links.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
-    io::{self, IoSliceMut},
-    net::{IpAddr, SocketAddr, UdpSocket},
+    collections::BTreeMap,
+    io,
+    net::SocketAddr,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
-    task::{Context, Poll},
     time::Duration,
 };
 
-use futures::task::AtomicWaker;
 use parking_lot::Mutex;
-use pollux_wire::{
-    id::NodeId,
-    links::{LINKS_MAX, LinkPurpose},
-};
-use quinn::{
-    AsyncUdpSocket, Runtime as _, TokioRuntime,
-    udp::{EcnCodepoint, RecvMeta, Transmit},
-};
-use rustix::net::{self, sockopt};
+use pollux_wire::{id::NodeId, links::LinkPurpose};
+use quinn::udp::{RecvMeta, Transmit};
 use tokio::{
     sync::Notify,
     time::{Instant, sleep, timeout},
@@ -30,122 +21,48 @@ use tokio::{
 
 use super::{
     datagrams::{self, LinkDatagram},
-    routes::{NodeAddresses, RoutingTable, canonical, is_alias, quic_address},
+    port::{LocalPort, as_seen_from},
+    routes::{NodeAddresses, PeerSocket, RoutingTable, canonical, is_alias},
 };
 use crate::error::EndpointBindError;
 
-/// Size of a socket's buffer in each direction, in bytes. The usual 208 KiB overflow before a busy host gets round to
-/// reading.
-const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 /// Interval between looks at the links while one may be failing, and otherwise.
 const ALERT_TICK: Duration = Duration::from_millis(5);
 const IDLE_TICK: Duration = Duration::from_millis(250);
 /// While a link is suspect, transmissions up to this size also take another. These are QUIC's retransmissions and
 /// acknowledgements, whose loss would make it back off for longer than the failover takes.
 const DUPLICATE_BYTES_MAX: usize = 4_096;
-/// Larger tunnelled datagrams are sent one by one. The other link may have a smaller MTU, and when the kernel refuses a
-/// batch for that reason, quinn stops batching for good.
-const BATCHED_DATAGRAM_BYTES_MAX: usize = 1_472;
 
-/// The sockets by link, each with its address.
-type LinkSockets = [Option<(SocketAddr, Arc<dyn AsyncUdpSocket>)>; LINKS_MAX as usize];
-
-/// Routes datagrams over the links. It has sockets only while its [`MultiLinkSocket`](super::MultiLinkSocket) lives.
+/// Routes the datagrams of all ports over the links.
 #[derive(Debug)]
 pub(crate) struct LinkRouter {
-    pub(super) local: SocketAddr,
-    /// A duplicate of the main socket, unless that is simulated.
-    main_handle: Mutex<Option<UdpSocket>>,
+    /// The port on which this node listens.
+    main_port: Arc<LocalPort>,
+    /// Lock order: this, then `table`.
+    copy_ports: Mutex<Vec<Arc<LocalPort>>>,
     /// Stays set once there has been a second link, since connections keep their homes.
     is_enabled: AtomicBool,
     table: Mutex<RoutingTable>,
-    sockets: Mutex<Arc<LinkSockets>>,
-    /// Batches that were taken out of the tunnel, and that QUIC has not received yet.
-    untunnelled: Mutex<VecDeque<(RecvMeta, Vec<u8>)>>,
-    /// Woken when there are new sockets to poll.
-    pub(super) receiver: AtomicWaker,
-    /// Counts polls, so that each begins with another link.
-    polls: AtomicUsize,
     /// Ends the idle wait of [`Self::probe`].
     alert: Notify,
     started: Instant,
 }
 
-/// Binds a socket. With `freebind`, its interface may be missing or down.
-pub(crate) fn open_socket(address: SocketAddr, freebind: bool) -> io::Result<UdpSocket> {
-    let family = if address.is_ipv4() { net::AddressFamily::INET } else { net::AddressFamily::INET6 };
-    let socket = net::socket_with(family, net::SocketType::DGRAM, net::SocketFlags::CLOEXEC, None)?;
-    sockopt::set_ip_freebind(&socket, freebind)?;
-    net::bind(&socket, &address)?;
-    // The forced variants exceed the system's maximum and need privileges. Otherwise the maximum applies, which is
-    // slower but still correct.
-    let receive = sockopt::set_socket_recv_buffer_size_force(&socket, SOCKET_BUFFER_BYTES)
-        .or_else(|_| sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BUFFER_BYTES));
-    let send = sockopt::set_socket_send_buffer_size(&socket, SOCKET_BUFFER_BYTES);
-    if let Err(error) = receive.and(send) {
-        tracing::debug!(%error, "the socket keeps the system's buffer sizes");
-    }
-    Ok(socket.into())
-}
-
-/// With several links, a full socket drops datagrams instead of making QUIC wait, since a dead link must not block the
-/// others. A large buffer makes that rare.
-fn enlarge_send_buffer(socket: &UdpSocket) {
-    if let Err(error) = sockopt::set_socket_send_buffer_size_force(socket, SOCKET_BUFFER_BYTES) {
-        tracing::debug!(%error, "the socket keeps the system's send buffer size");
-    }
-}
-
-/// Binds the socket of a link other than the main one.
-fn open_link_socket(address: SocketAddr) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-    let socket = open_socket(address, true)?;
-    enlarge_send_buffer(&socket);
-    TokioRuntime.wrap_udp_socket(socket)
-}
-
-/// Makes the sockets of all links but the main one match this node's addresses. A failure does not keep the other links
-/// from being bound; the last one is returned.
-fn rebind_links(sockets: &mut LinkSockets, own: Option<&NodeAddresses>) -> Result<(), EndpointBindError> {
-    let mut result = Ok(());
-    for (slot, link) in sockets.iter_mut().zip(0..).skip(1) {
-        let bound = slot.as_ref().map(|(address, _)| *address);
-        let wanted = own.and_then(|addresses| addresses.on(link));
-        if bound == wanted {
-            continue;
-        }
-
-        *slot = None;
-        let Some(address) = wanted else { continue };
-        match open_link_socket(address) {
-            Ok(socket) => *slot = Some((address, socket)),
-            Err(source) => result = Err(EndpointBindError::Socket { address, source }),
-        }
-    }
-    result
+/// A copy port has the same number on all links.
+fn rebind_copy_port(port: &LocalPort, own: Option<&NodeAddresses>) -> Result<(), EndpointBindError> {
+    port.rebind(|link| Some(SocketAddr::new(own?.on(link)?.ip(), port.local.port())))
 }
 
 impl LinkRouter {
-    pub(super) fn new(main: Arc<dyn AsyncUdpSocket>, main_handle: Option<UdpSocket>) -> io::Result<Self> {
-        let local = main.local_addr()?;
-        let sockets = Mutex::new(Arc::new([Some((local, main)), None, None, None]));
-        Ok(Self {
-            local,
-            main_handle: Mutex::new(main_handle),
+    pub(crate) fn new(main_port: Arc<LocalPort>) -> Arc<Self> {
+        Arc::new(Self {
+            main_port,
+            copy_ports: Mutex::default(),
             is_enabled: AtomicBool::new(false),
             table: Mutex::default(),
-            sockets,
-            untunnelled: Mutex::default(),
-            receiver: AtomicWaker::new(),
-            polls: AtomicUsize::new(0),
             alert: Notify::new(),
             started: Instant::now(),
         })
-    }
-
-    /// Closes the sockets.
-    pub(super) fn close(&self) {
-        *self.sockets.lock() = Arc::default();
-        *self.main_handle.lock() = None;
     }
 
     pub(super) fn is_enabled(&self) -> bool {
@@ -157,39 +74,48 @@ impl LinkRouter {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn sockets(&self) -> Arc<LinkSockets> {
-        self.sockets.lock().clone()
-    }
-
     /// Sets the addresses of all nodes, and binds those of `me`. A link that cannot be bound counts as failed.
     pub(crate) fn set_links(
         &self,
         me: NodeId,
         nodes: &BTreeMap<NodeId, NodeAddresses>,
     ) -> Result<(), EndpointBindError> {
-        let is_closed = self.sockets()[0].is_none();
-        if is_closed {
-            return Ok(());
-        }
-        // In a cluster that has never had a second link, QUIC keeps using the main socket directly.
+        let copy_ports = self.copy_ports.lock();
+        self.table.lock().update(me, nodes);
+        // In a cluster that has never had a second link, QUIC keeps using the sockets of link 0 directly.
         if !self.is_enabled() && nodes.values().all(|node| node.links.is_empty()) {
             return Ok(());
         }
 
-        let mut sockets = self.sockets().as_ref().clone();
-        let result = rebind_links(&mut sockets, nodes.get(&me));
-        if let Some(main) = &*self.main_handle.lock() {
-            enlarge_send_buffer(main);
-        }
-
-        *self.sockets.lock() = Arc::new(sockets);
-        self.table.lock().update(me, nodes);
+        // A receiver that `rebind` wakes must find the router in use.
         self.is_enabled.store(true, Ordering::Relaxed);
-
-        // The receiver has to poll the new sockets, and the new links have to be probed.
-        self.receiver.wake();
+        let own = nodes.get(&me);
+        let mut result = self.main_port.rebind(|link| own?.on(link));
+        for port in copy_ports.iter() {
+            result = result.and(rebind_copy_port(port, own));
+        }
+        // The new links have to be probed.
         self.alert.notify_one();
         result
+    }
+
+    /// True if peers can tell that a copy port is this node's, which they must to answer it over another link.
+    pub(crate) fn has_unshared_addresses(&self) -> bool {
+        self.table.lock().own_if_unshared().is_some()
+    }
+
+    /// Opens a port that the kernel picks, on all links.
+    pub(crate) fn open_copy_port(&self) -> io::Result<Arc<LocalPort>> {
+        let mut copy_ports = self.copy_ports.lock();
+        let own = self.table.lock().own.clone().ok_or(io::ErrorKind::AddrNotAvailable)?;
+        let mut address = own.main;
+        address.set_port(0);
+        let port = LocalPort::bind(address, true)?;
+        if self.is_enabled() {
+            rebind_copy_port(&port, Some(&own)).map_err(io::Error::other)?;
+        }
+        copy_ports.push(port.clone());
+        Ok(port)
     }
 
     /// The home link of a new connection.
@@ -198,36 +124,18 @@ impl LinkRouter {
     }
 
     /// The address to dial for a connection with this home.
-    pub(crate) fn quic_address(&self, node: NodeId, home: u8, main: SocketAddr) -> SocketAddr {
-        match quic_address(node, home, main) {
-            SocketAddr::V4(v4) if self.local.is_ipv6() => {
-                SocketAddr::new(IpAddr::V6(v4.ip().to_ipv6_mapped()), v4.port())
-            }
-            address @ (SocketAddr::V4(_) | SocketAddr::V6(_)) => address,
-        }
+    pub(crate) fn quic_address(node: NodeId, home: u8, main: SocketAddr, local: SocketAddr) -> SocketAddr {
+        as_seen_from(local, PeerSocket { node, link: home, copy_port: None }.quic_address(main))
     }
 
     /// The peer's main address for an alias; any other address in its plain form.
     pub(crate) fn real_address(&self, address: SocketAddr) -> SocketAddr {
-        if is_alias(address)
-            && let Some((_, _, peer)) = self.table.lock().find(address)
-        {
-            return peer.addresses.main;
-        }
-        canonical(address)
+        if is_alias(address) { self.main_address(address) } else { canonical(address) }
     }
 
-    /// These main addresses, and all aliases of their nodes.
-    pub(crate) fn with_aliases(&self, mains: &BTreeSet<SocketAddr>) -> BTreeSet<SocketAddr> {
-        let table = self.table.lock();
-        let mut addresses = mains.clone();
-        for (&node, peer) in &table.peers {
-            let main = peer.addresses.main;
-            if mains.contains(&main) {
-                addresses.extend((1..LINKS_MAX).map(|link| quic_address(node, link, main)));
-            }
-        }
-        addresses
+    /// The main address of the peer to which an alias or a real address belongs, or else that address.
+    pub(crate) fn main_address(&self, address: SocketAddr) -> SocketAddr {
+        self.table.lock().find(address).map_or(canonical(address), |(_, peer)| peer.addresses.main)
     }
 
     /// The links on which a peer does not respond, although it does on another.
@@ -271,59 +179,28 @@ impl LinkRouter {
         drop(table);
 
         for (link, address, token) in probes {
-            self.send_on(link, address, &datagrams::probe(token), None, None);
+            self.main_port.send_on(link, address, &datagrams::probe(token), None, None);
         }
         is_alert
     }
 
-    fn send_on(
-        &self,
-        link: u8,
-        destination: SocketAddr,
-        contents: &[u8],
-        segment_size: Option<usize>,
-        ecn: Option<EcnCodepoint>,
-    ) {
-        if let Some(Some((_, socket))) = self.sockets().get(usize::from(link)) {
-            // An error is a lost datagram, which QUIC or the probes notice.
-            let _ = socket.try_send(&Transmit { destination, ecn, contents, segment_size, src_ip: None });
-        }
-    }
-
-    /// Sends a transmission of a connection with this home over `link`.
-    fn forward(&self, home: u8, link: u8, to: SocketAddr, transmit: &Transmit<'_>) {
-        if link == home {
-            self.send_on(link, to, transmit.contents, transmit.segment_size, transmit.ecn);
-            return;
-        }
-
-        // In the tunnel, each datagram is one byte longer: its prefix names the home link.
-        let datagram_bytes = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
-        let tunnelled = datagrams::tunnel(home, transmit.contents, datagram_bytes);
-        if datagram_bytes < BATCHED_DATAGRAM_BYTES_MAX {
-            let segment_size = transmit.segment_size.map(|size| size + 1);
-            self.send_on(link, to, &tunnelled, segment_size, transmit.ecn);
-        } else {
-            for datagram in tunnelled.chunks(datagram_bytes + 1) {
-                self.send_on(link, to, datagram, None, transmit.ecn);
-            }
-        }
-    }
-
     /// Gives a received batch the address that QUIC expects, and takes probes and tunnelled datagrams out of it.
-    fn translate(&self, buffer: &mut [u8], meta: &mut RecvMeta) {
+    pub(super) fn translate(&self, port: &LocalPort, buffer: &mut [u8], meta: &mut RecvMeta) {
         let from = meta.addr;
         let now = self.now();
         let mut table = self.table.lock();
-        let Some((node, link, peer)) = table.find(from) else { return };
+        let Some((sender, peer)) = table.find(from) else { return };
+        let link = sender.link;
         // The table also knows aliases, but no peer sends from one.
         if is_alias(from) {
             return;
         }
 
         // QUIC knows a connection by the address of its home link, whichever link a datagram has taken.
-        let seen_as =
-            |home| RecvMeta { addr: self.quic_address(node, home, peer.addresses.main), dst_ip: None, ..*meta };
+        let seen_as = |home| {
+            let address = PeerSocket { link: home, ..sender }.quic_address(peer.addresses.main);
+            RecvMeta { addr: as_seen_from(port.local, address), dst_ip: None, ..*meta }
+        };
         let meta_by_home = [0, 1, 2, 3].map(seen_as);
 
         let length = meta.len.min(buffer.len());
@@ -337,7 +214,7 @@ impl LinkRouter {
                 LinkDatagram::Echo(token) => peer.health.on_echo(link, token.wrapping_sub(peer.nonce), now),
                 LinkDatagram::Tunnelled { home, payload } => {
                     peer.health.on_received(link);
-                    self.enqueue(meta_by_home[usize::from(home)], payload, start > 0);
+                    port.enqueue(meta_by_home[usize::from(home)], payload, start > 0);
                 }
                 LinkDatagram::Plain => {
                     peer.health.on_received(link);
@@ -353,54 +230,24 @@ impl LinkRouter {
 
         *meta = RecvMeta { len: kept, ..meta_by_home[usize::from(link)] };
         for token in probes {
-            self.send_on(link, from, &datagrams::echo(token), None, None);
+            port.send_on(link, from, &datagrams::echo(token), None, None);
         }
-    }
-
-    /// Queues a datagram from the tunnel. If it `continues` a received batch, it joins the last queued one where it
-    /// can.
-    fn enqueue(&self, meta: RecvMeta, payload: &[u8], continues: bool) {
-        let mut queue = self.untunnelled.lock();
-        if continues && let Some((batch_meta, batch)) = queue.back_mut() {
-            // A batch has one sender, and only its last datagram may be shorter than the stride. It must not outgrow
-            // the received batch, which is known to fit into one of QUIC's buffers.
-            let same_sender = batch_meta.addr == meta.addr;
-            let keeps_stride = payload.len() <= batch_meta.stride && batch.len().is_multiple_of(batch_meta.stride);
-            let has_room = batch.len() + payload.len() <= meta.len;
-            if same_sender && keeps_stride && has_room {
-                batch.extend_from_slice(payload);
-                return;
-            }
-        }
-        queue.push_back((RecvMeta { stride: payload.len(), ..meta }, payload.to_vec()));
-    }
-
-    /// Fills buffers from the queue, and returns their number.
-    fn dequeue(&self, buffers: &mut [IoSliceMut<'_>], metas: &mut [RecvMeta]) -> usize {
-        let mut queue = self.untunnelled.lock();
-        let count = queue.len().min(buffers.len()).min(metas.len());
-        for (index, (batch_meta, batch)) in queue.drain(..count).enumerate() {
-            let buffer = &mut buffers[index];
-            let len = batch.len().min(buffer.len());
-            buffer[..len].copy_from_slice(&batch[..len]);
-            metas[index] = RecvMeta { len, ..batch_meta };
-        }
-        count
     }
 
     /// Sends a transmission over the best link.
-    pub(super) fn send(&self, transmit: &Transmit<'_>) {
+    pub(super) fn send(&self, port: &LocalPort, transmit: &Transmit<'_>) {
         let now = self.now();
         let mut table = self.table.lock();
-        let Some((_, home, peer)) = table.find(transmit.destination) else {
+        let Some((receiver, peer)) = table.find(transmit.destination) else {
             drop(table);
             // A host that is joining, or a node that was removed.
             if !is_alias(transmit.destination) {
-                self.send_on(0, transmit.destination, transmit.contents, transmit.segment_size, transmit.ecn);
+                port.send_on(0, transmit.destination, transmit.contents, transmit.segment_size, transmit.ecn);
             }
             return;
         };
 
+        let home = receiver.link;
         let link = peer.health.route(home, None).unwrap_or(0);
         let may_become_suspect = peer.health.on_sent(link, now);
         if may_become_suspect {
@@ -408,47 +255,17 @@ impl LinkRouter {
         }
         let needs_duplicate = transmit.contents.len() <= DUPLICATE_BYTES_MAX && peer.health.is_suspect(link, now);
         let spare_link = if needs_duplicate { peer.health.route(home, Some(link)) } else { None };
-        let address = peer.addresses.on(link);
-        let spare_address = spare_link.and_then(|spare_link| peer.addresses.on(spare_link));
+        let address = receiver.address_on(link, &peer.addresses);
+        let spare_address = spare_link.and_then(|spare_link| receiver.address_on(spare_link, &peer.addresses));
         drop(table);
 
         if let Some(address) = address {
-            self.forward(home, link, address, transmit);
+            port.forward(home, link, address, transmit);
         }
         if let Some(spare_link) = spare_link
             && let Some(spare_address) = spare_address
         {
-            self.forward(home, spare_link, spare_address, transmit);
+            port.forward(home, spare_link, spare_address, transmit);
         }
-    }
-
-    /// Receives from any link.
-    pub(super) fn poll_recv(
-        &self,
-        context: &mut Context<'_>,
-        buffers: &mut [IoSliceMut<'_>],
-        metas: &mut [RecvMeta],
-    ) -> Poll<io::Result<usize>> {
-        let dequeued = self.dequeue(buffers, metas);
-        if dequeued > 0 {
-            return Poll::Ready(Ok(dequeued));
-        }
-
-        // The links take turns, so that a busy one cannot starve the others.
-        let sockets = self.sockets();
-        let first = self.polls.fetch_add(1, Ordering::Relaxed) % usize::from(LINKS_MAX);
-        for (_, socket) in sockets[first..].iter().chain(&sockets[..first]).flatten() {
-            if let Poll::Ready(count) = socket.poll_recv(context, buffers, metas)? {
-                for (buffer, meta) in buffers.iter_mut().zip(metas).take(count) {
-                    self.translate(buffer, meta);
-                }
-                return Poll::Ready(Ok(count));
-            }
-        }
-        Poll::Pending
-    }
-
-    pub(super) fn max_transmit_segments(&self) -> usize {
-        self.sockets().iter().flatten().map(|(_, socket)| socket.max_transmit_segments()).min().unwrap_or(1)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{
     io::{self, IoSliceMut},
-    net::{SocketAddr, UdpSocket},
+    net::SocketAddr,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
@@ -13,42 +13,38 @@ use quinn::{
     udp::{RecvMeta, Transmit},
 };
 
-use super::router::LinkRouter;
+use super::{port::LocalPort, router::LinkRouter};
 
 #[derive(Debug)]
 pub(crate) struct MultiLinkSocket {
     main: Arc<dyn AsyncUdpSocket>,
+    port: Arc<LocalPort>,
     router: Arc<LinkRouter>,
 }
 
 impl MultiLinkSocket {
-    /// `main_handle` is a duplicate of the main socket, unless that is simulated.
-    pub(crate) fn new(main: Arc<dyn AsyncUdpSocket>, main_handle: Option<UdpSocket>) -> io::Result<Self> {
-        let router = Arc::new(LinkRouter::new(main.clone(), main_handle)?);
-        Ok(Self { main, router })
-    }
-
-    pub(crate) fn router(&self) -> Arc<LinkRouter> {
-        self.router.clone()
+    pub(crate) fn new(port: Arc<LocalPort>, router: Arc<LinkRouter>) -> io::Result<Self> {
+        let main = port.main_socket().ok_or(io::ErrorKind::NotConnected)?;
+        Ok(Self { main, port, router })
     }
 }
 
 impl Drop for MultiLinkSocket {
     fn drop(&mut self) {
-        self.router.close();
+        self.port.close();
     }
 }
 
 impl AsyncUdpSocket for MultiLinkSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Box::pin(MultiLinkPoller { main: self.main.clone().create_io_poller(), router: self.router() })
+        Box::pin(MultiLinkPoller { main: self.main.clone().create_io_poller(), router: self.router.clone() })
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         if !self.router.is_enabled() {
             return self.main.try_send(transmit);
         }
-        self.router.send(transmit);
+        self.router.send(&self.port, transmit);
         Ok(())
     }
 
@@ -59,20 +55,20 @@ impl AsyncUdpSocket for MultiLinkSocket {
         metas: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         // Even with a single link: the router wakes the receiver when it gets more.
-        self.router.receiver.register(context.waker());
+        self.port.receiver.register(context.waker());
         if self.router.is_enabled() {
-            self.router.poll_recv(context, buffers, metas)
+            self.port.poll_recv(context, buffers, metas, |buffer, meta| self.router.translate(&self.port, buffer, meta))
         } else {
             self.main.poll_recv(context, buffers, metas)
         }
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        Ok(self.router.local)
+        Ok(self.port.local)
     }
 
     fn max_transmit_segments(&self) -> usize {
-        if self.router.is_enabled() { self.router.max_transmit_segments() } else { self.main.max_transmit_segments() }
+        if self.router.is_enabled() { self.port.max_transmit_segments() } else { self.main.max_transmit_segments() }
     }
 
     fn max_receive_segments(&self) -> usize {

@@ -4,6 +4,7 @@ mod calls;
 mod faults;
 mod harness;
 mod joining;
+mod lanes;
 mod protocol_violations;
 mod rejected_peers;
 mod restarts;

@@ -93,7 +93,7 @@ pub(super) struct QemuGuest {
     drives: GuestDrives,
     tracker: Arc<Mutex<SharedDirtyTracker>>,
     /// Lock order: this, then `tracker`.
-    standby_huge_pages: Arc<Mutex<huge_pages::StandbyHugePages>>,
+    standby_huge_pages: Mutex<huge_pages::StandbyHugePages>,
     pub(super) run: GuestPauseResumeState,
     /// Lock order: this, then its `compared` channel or the dirty bitmap of a reader in its `traces`.
     lockstep: SyncMutex<GuestLockstepState>,
@@ -178,7 +178,7 @@ impl QemuGuest {
             limits: watch::Sender::new(limits::WantedLimits { limits: request.spec.limits(), is_boosted: is_standby }),
             drives,
             tracker: Arc::new(Mutex::new(tracked)),
-            standby_huge_pages: Arc::default(),
+            standby_huge_pages: Mutex::default(),
             run,
             lockstep: SyncMutex::default(),
             setups: SyncMutex::default(),

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     ReplicationError, Result, control_stream::send_message, dirty_page_readers::DirtyPageReader,
-    lockstep_flow_control::LinkSpeedEstimate, page_stream::with_stall_timeout,
+    lockstep_flow_control::LinkSpeedEstimate, page_stream::with_stall_timeout, source_streams::PageTraffic,
 };
 
 /// The copy has converged when this many pages are left, or fewer if the link cannot carry them in time.
@@ -37,7 +37,7 @@ const ROUNDS_MAX: u32 = 16;
 const TRIAL_TIMEOUT_MS: u64 = 60_000;
 /// Maximum round trip to the secondary, in milliseconds: an epoch has to be sent, taken in and acknowledged within the
 /// time of the kernel's fence (safety rule 11).
-pub(super) const ROUND_TRIP_MS_MAX: u64 = PAIR_FENCE_MS * 3 / 4;
+pub const ROUND_TRIP_MS_MAX: u64 = PAIR_FENCE_MS * 3 / 4;
 /// Number of round trips of which one has to be short enough.
 const ROUND_TRIPS: u32 = 5;
 
@@ -80,7 +80,7 @@ impl PrimarySession {
     ) -> Result<LockstepInitialCopy> {
         // Tracking starts before any page is read, so that no later write is missed.
         let reader = self.guest.track().await.map_err(ReplicationError::Tracking)?;
-        self.connect().await?;
+        self.connect(PageTraffic::Copy).await?;
         // A standby takes time to start; the core gives up on one that never does.
         let _ = self.standby_ready.subscribe().wait_for(|ready| *ready).await;
         // Output is released only by an acknowledgement within the fence's deadline, so a slow link is refused now.
@@ -96,6 +96,8 @@ impl PrimarySession {
         // The guest has kept writing during the trial. These rounds may throttle it freely, so that the first epoch is
         // small and does not delay its output.
         self.converge(&mut copied, true).await?;
+        // Each round has waited for its delivery.
+        self.streams()?.switch_to_epochs(&self.services, &self.to, &self.header).await?;
         Ok(copied)
     }
 

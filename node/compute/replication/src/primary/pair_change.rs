@@ -38,6 +38,7 @@ use crate::{
     control_stream::{send_console, send_message},
     dirty_page_readers::DirtyPageReader,
     page_stream::with_stall_timeout,
+    source_streams::PageTraffic,
 };
 
 /// Maximum time for the secondary of a new pair to be ready, in milliseconds. No output of the guest leaves meanwhile.
@@ -352,7 +353,7 @@ impl PrimarySession {
     /// output is held meanwhile, so the link's own timeouts would keep its clients waiting too long.
     async fn connect_in_time(self: Arc<Self>) {
         let connecting = async {
-            self.connect().await?;
+            self.connect(PageTraffic::Epochs).await?;
             self.keep_alive();
             let _ = self.standby_ready.subscribe().wait_for(|ready| *ready).await;
             Ok(())

@@ -98,8 +98,7 @@ async fn collect(service: &MonitoringService) -> MetricsSample {
 
     for (class, label) in [(TrafficClass::Consensus, "consensus"), (TrafficClass::Bulk, "bulk")] {
         let others = state.nodes.keys().filter(|node| **node != me);
-        // There are path statistics only while a connection of that class is open.
-        let connected = others.filter(|node| service.peers.endpoint.path_stats(**node, class).is_some()).count() as u64;
+        let connected = others.filter(|node| service.peers.endpoint.is_connected(**node, class)).count() as u64;
         sample.peers.insert(label, connected);
     }
     sample

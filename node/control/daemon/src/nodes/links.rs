@@ -11,6 +11,7 @@ use pollux_api::{AddNodeLink, ApiError, ErrorCode, LinkTraffic, NodeLinkView, No
 use pollux_link::NodeAddresses;
 use pollux_state::{
     ClusterState, Command,
+    feature_level::COPY_PORTS_SINCE,
     id::NodeId,
     node::{LINKS_MAX, LinkPurpose, Node, NodeLink},
 };
@@ -24,7 +25,7 @@ use crate::{
 /// Interval between attempts to bind an address that is taken.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-const PURPOSES: [(LinkTraffic, LinkPurpose); 4] = [
+pub(super) const PURPOSES: [(LinkTraffic, LinkPurpose); 4] = [
     (LinkTraffic::Consensus, LinkPurpose::Consensus),
     (LinkTraffic::Storage, LinkPurpose::Storage),
     (LinkTraffic::Migration, LinkPurpose::Migration),
@@ -37,6 +38,9 @@ pub(crate) async fn configure(service: &NodeService) {
     let mut configured = BTreeMap::new();
     loop {
         let state = applied.borrow_and_update().state.clone();
+        if state.level >= COPY_PORTS_SINCE {
+            service.peers.endpoint.use_copy_ports();
+        }
         let addresses = |node: &Node| (node.id, NodeAddresses { main: node.address, links: node.links.clone() });
         let nodes: BTreeMap<NodeId, NodeAddresses> = state.nodes.values().map(addresses).collect();
         if nodes != configured

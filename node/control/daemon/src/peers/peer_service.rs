@@ -22,7 +22,8 @@ use pollux_wire::{
     limits::EncodedSizeLimit,
     rpc_error_codes,
     rpc_method_numbers::{
-        CONSENSUS, CONSOLE, DROP_ENTRY, FORWARD, FORWARD_FOR, REPLICA, SCREEN, VM_CONTROL, VM_PAGES, VM_PROBE,
+        CONSENSUS, CONSOLE, DROP_ENTRY, FORWARD, FORWARD_FOR, LINK_DISCARD, LINK_ECHO, REPLICA, REPLICA_COPY, SCREEN,
+        VM_CONTROL, VM_PAGES, VM_PROBE,
     },
 };
 
@@ -75,7 +76,9 @@ impl PeerRequestHandler for PeerService {
     fn allowed_session(&self, kind: u16) -> AllowedPeerRoles {
         match kind {
             // A witness runs no VMs.
-            VM_CONTROL | VM_PAGES | VM_PROBE | CONSOLE | SCREEN | REPLICA => AllowedPeerRoles::Members,
+            VM_CONTROL | VM_PAGES | VM_PROBE | CONSOLE | SCREEN | REPLICA | REPLICA_COPY | LINK_ECHO | LINK_DISCARD => {
+                AllowedPeerRoles::Members
+            }
             _ => AllowedPeerRoles::None,
         }
     }
@@ -128,6 +131,9 @@ impl PeerRequestHandler for PeerService {
                 |what: &str, error| tracing::warn!(peer = %node, %error, "another daemon sent a malformed {what}");
             match kind {
                 REPLICA => volumes.serve_session(peer, &header, send, recv).await,
+                REPLICA_COPY => volumes.accept_copy_stream(peer, &header, send, recv),
+                LINK_ECHO => peer_check::serve_echo(send, recv).await,
+                LINK_DISCARD => peer_check::serve_discard(send, recv).await,
                 CONSOLE => {
                     let _ =
                         contain(WorkKind::Console, console::serve_peer(daemon.consoles.clone(), &header, recv, send))

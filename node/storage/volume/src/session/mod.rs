@@ -1,4 +1,4 @@
-//! Sessions with remote replicas, over the bulk connection.
+//! Sessions with remote replicas, over the connection for guests' I/O.
 //!
 //! ```text
 //!   Volume --> RemoteReplica == open ================================> serve --> authorize --> ReplicaRegistry::open
@@ -11,8 +11,12 @@
 //! [`serve()`]; there are no others. Everything is bounded: the volume has its own limits, and the replica's side stops
 //! reading at [`REQUESTS_IN_FLIGHT_MAX`] or [`BYTES_IN_FLIGHT_MAX`], so that the stream's window fills. The session
 //! ends with its stream, however that ends. Started requests are completed, and the next session waits for them.
+//!
+//! Copies between replicas take further streams of the same session ([`copy_streams`]). Each reply returns on the stream
+//! of its request.
 
-mod frame_writer;
+mod copy_streams;
+mod frame_stream;
 pub(crate) mod frames;
 mod remote_replica_client;
 mod serve;
@@ -25,7 +29,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{
     remote_replica_client::{RemoteReplica, RemoteReplicaOpenError},
-    serve::{ReplicaSessionEndReason, serve},
+    serve::{ReplicaSessionEndReason, accept_copy_stream, serve},
 };
 use crate::{session_claim::ReplicaSessionId, session_refusal::SessionRefusal};
 
@@ -37,10 +41,8 @@ pub const REQUESTS_IN_FLIGHT_MAX: usize = 256;
 pub const BYTES_IN_FLIGHT_MAX: usize = 128 << 20;
 /// Maximum time to begin a session, including the wait for requests of an older one.
 pub const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Guests wait for these streams, so they rank above migration pages, and below interactive consoles.
+/// Equal to that of the pages with which copies share their connections.
 const PRIORITY: i32 = 0;
-/// Bytes that are read from a stream before they are decoded.
-const INBOX_BYTES: usize = 1 << 20;
 
 /// The first message of a session. The link authenticates the sender.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -66,6 +68,9 @@ enum ReplicaOpenResponse {
         blake3: bool,
         #[serde(default)]
         changes: ChangedBlocks,
+        /// The session accepts further streams for copies.
+        #[serde(default)]
+        copy_streams: bool,
     },
     Refused(SessionRefusal),
 }

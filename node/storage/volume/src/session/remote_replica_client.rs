@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use pollux_disk::{BufferPool, ReadSegment};
-use pollux_link::{PeerAddress, PeerLinkStreamError, PeerSessionOpenError, QuicEndpoint, RecvStream, SendStream};
+use pollux_link::{PeerAddress, PeerLinkStreamError, PeerSessionOpenError, QuicEndpoint, RecvStream};
 use pollux_mirror::{ReplicaOp, ReplicaOpTag};
 use pollux_wire::{
     cbor_record,
@@ -20,11 +20,10 @@ use pollux_wire::{
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    INBOX_BYTES, OPEN_TIMEOUT, PRIORITY, ReplicaOpenRequest, ReplicaOpenResponse, frame_writer,
-    frames::{
-        MalformedReplicaFrame, ReplicaFrameDecoder, ReplicaFrameEncoder, ReplicaReplyFrame, ReplicaReplyHeader,
-        ReplicaSendQueue,
-    },
+    OPEN_TIMEOUT, PRIORITY, ReplicaOpenRequest, ReplicaOpenResponse,
+    copy_streams::CopyStreams,
+    frame_stream::{FrameStream, FrameStreamEnd},
+    frames::{MalformedReplicaFrame, ReplicaFrameEncoder, ReplicaReplyFrame, ReplicaReplyHeader},
 };
 use crate::{
     range_digest::DIGEST_BYTES,
@@ -90,15 +89,24 @@ enum ReplicaSessionError {
     WrongLength(u64, u64),
 }
 
+impl From<FrameStreamEnd> for ReplicaSessionError {
+    fn from(end: FrameStreamEnd) -> Self {
+        match end {
+            FrameStreamEnd::Finished => Self::Closed,
+            FrameStreamEnd::Broken(error) => Self::Stream(error),
+            FrameStreamEnd::Malformed(error) => Self::Malformed(error),
+        }
+    }
+}
+
 /// A replica on another node. It makes progress only while it is polled, on the task that polls it.
 pub struct RemoteReplica {
     node: NodeId,
     replica: ReplicaId,
-    send: SendStream,
-    recv: RecvStream,
-    decoder: ReplicaFrameDecoder<ReplicaReplyHeader>,
+    stream: FrameStream<ReplicaReplyHeader>,
+    /// `None` if the replica's node has an older version, or the session has ended.
+    copy_streams: Option<CopyStreams>,
     encoder: ReplicaFrameEncoder,
-    out: ReplicaSendQueue,
     /// Requests in flight, with the number of bytes that each will read.
     open: HashMap<ReplicaOpTag, u64>,
     /// Requests that could not be sent.
@@ -123,11 +131,11 @@ impl RemoteReplica {
         let ReplicaClaim { volume, replica, generation, owner, session, size } = *claim;
         // The owner's node is left out: the server takes it from the link, which authenticates the sender.
         let request = ReplicaOpenRequest { volume, replica, generation, incarnation: owner.incarnation, session, size };
-        let header = cbor_record::encode(&request, EncodedSizeLimit::Small).expect("numbers fit");
+        let header = Bytes::from(cbor_record::encode(&request, EncodedSizeLimit::Small).expect("numbers fit"));
 
         // Opening the stream and waiting for the response share one time limit.
         let until = Instant::now() + OPEN_TIMEOUT;
-        let streams = endpoint.open(to, REPLICA, Bytes::from(header), PRIORITY, OPEN_TIMEOUT).await;
+        let streams = endpoint.open(to, REPLICA, header.clone(), PRIORITY, OPEN_TIMEOUT).await;
         let (send, mut recv) = streams.map_err(|cause| RemoteReplicaOpenError::Open { replica, node, cause })?;
         let encoded = match timeout_at(until, read_response(&mut recv)).await {
             Ok(Ok(encoded)) => encoded,
@@ -140,15 +148,13 @@ impl RemoteReplica {
 
         match response {
             ReplicaOpenResponse::Refused(refusal) => Err(RemoteReplicaOpenError::Refused { node, refusal }),
-            ReplicaOpenResponse::Opened { report, boot: boot_id, written, blake3, changes } => {
+            ReplicaOpenResponse::Opened { report, boot: boot_id, written, blake3, changes, copy_streams } => {
                 let client = Self {
                     node,
                     replica,
-                    send,
-                    recv,
-                    decoder: ReplicaFrameDecoder::new(BufferPool::default()),
+                    stream: FrameStream::new(send, recv, BufferPool::default()),
+                    copy_streams: copy_streams.then(|| CopyStreams::new(endpoint.clone(), *to, header)),
                     encoder: ReplicaFrameEncoder::default(),
-                    out: ReplicaSendQueue::default(),
                     open: HashMap::new(),
                     failed: Vec::new(),
                     error: None,
@@ -166,35 +172,71 @@ impl RemoteReplica {
         }
     }
 
-    /// Reads received frames.
-    fn receive(&mut self, cx: &mut Context<'_>, done: &mut Vec<ReplicaReply>) -> Result<(), ReplicaSessionError> {
-        loop {
-            match self.decoder.next()? {
-                Some(ReplicaReplyFrame::Reply(reply)) => done.push(self.check_reply(reply)?),
-                Some(ReplicaReplyFrame::Closed(reason)) => {
-                    return Err(ReplicaSessionError::Peer(rpc_error_codes::RemoteError(reason)));
-                }
-                None => match self.recv.poll_read_chunk(cx, INBOX_BYTES) {
-                    Poll::Pending => return Ok(()),
-                    Poll::Ready(Ok(Some(chunk))) => self.decoder.feed(chunk),
-                    Poll::Ready(Ok(None)) => return Err(ReplicaSessionError::Closed),
-                    Poll::Ready(Err(error)) => return Err(error.into()),
-                },
+    fn enqueue(&mut self, request: ReplicaRequest, is_copy: bool) {
+        let tag = request.tag;
+        let reply_bytes = match request.op {
+            ReplicaOp::Read => request.range.end.saturating_sub(request.range.start),
+            ReplicaOp::Digest(_) => DIGEST_BYTES as u64,
+            ReplicaOp::Modify { .. } | ReplicaOp::Copy { .. } | ReplicaOp::Flush | ReplicaOp::TrackChanges(_) => 0,
+            ReplicaOp::RecordLeave(_) | ReplicaOp::Resynced(_) | ReplicaOp::RemoveBitmap(_) => 0,
+            ReplicaOp::Joined(_) | ReplicaOp::Settled(_) | ReplicaOp::RecordMissing(..) | ReplicaOp::Epoch(_) => 0,
+        };
+        let copy_stream = self.copy_streams.as_mut().filter(|_| is_copy).and_then(|streams| streams.choose(tag));
+        let stream = copy_stream.unwrap_or(&mut self.stream);
+        match self.encoder.request(request, &mut stream.out) {
+            Ok(()) => {
+                self.open.insert(tag, reply_bytes);
             }
+            Err(failure) => self.failed.push(ReplicaReply { tag, outcome: Err(failure) }),
         }
     }
 
-    fn check_reply(&mut self, reply: ReplicaReply) -> Result<ReplicaReply, ReplicaSessionError> {
-        let Some(expected) = self.open.remove(&reply.tag) else { return Err(ReplicaSessionError::UnknownTag) };
-        if let Ok(pieces) = &reply.outcome {
-            let read = ReadSegment::total_bytes(pieces);
-            // The volume passes this data on unchecked, to the guest or to another replica.
-            if read != expected {
-                return Err(ReplicaSessionError::WrongLength(read, expected));
+    /// Sends and receives on all streams. The session ends with any of them, since its requests would get no reply.
+    fn poll_streams(&mut self, cx: &mut Context<'_>, done: &mut Vec<ReplicaReply>) -> Result<(), ReplicaSessionError> {
+        exchange(&mut self.stream, cx, &mut self.open, done)?;
+        let Some(copy_streams) = &mut self.copy_streams else { return Ok(()) };
+        for stream in copy_streams.poll(cx) {
+            exchange(stream, cx, &mut self.open, done)?;
+        }
+        Ok(())
+    }
+}
+
+/// Sends a stream's requests, and appends its replies to `done`. `open` has the requests in flight.
+fn exchange(
+    stream: &mut FrameStream<ReplicaReplyHeader>,
+    cx: &mut Context<'_>,
+    open: &mut HashMap<ReplicaOpTag, u64>,
+    done: &mut Vec<ReplicaReply>,
+) -> Result<(), ReplicaSessionError> {
+    let sent = stream.flush(cx);
+    // Replies that have arrived still count, even if the stream accepts nothing more. An error here comes first, because
+    // it may carry the peer's reason for closing the session.
+    while let Some(frame) = stream.next_frame(cx)? {
+        match frame {
+            ReplicaReplyFrame::Reply(reply) => done.push(check_reply(open, reply)?),
+            ReplicaReplyFrame::Closed(reason) => {
+                return Err(ReplicaSessionError::Peer(rpc_error_codes::RemoteError(reason)));
             }
         }
-        Ok(reply)
     }
+    sent?;
+    Ok(())
+}
+
+fn check_reply(
+    open: &mut HashMap<ReplicaOpTag, u64>,
+    reply: ReplicaReply,
+) -> Result<ReplicaReply, ReplicaSessionError> {
+    let Some(expected) = open.remove(&reply.tag) else { return Err(ReplicaSessionError::UnknownTag) };
+    if let Ok(pieces) = &reply.outcome {
+        let read = ReadSegment::total_bytes(pieces);
+        // The volume passes this data on unchecked, to the guest or to another replica.
+        if read != expected {
+            return Err(ReplicaSessionError::WrongLength(read, expected));
+        }
+    }
+    Ok(reply)
 }
 
 impl ReplicaClient for RemoteReplica {
@@ -207,36 +249,29 @@ impl ReplicaClient for RemoteReplica {
     }
 
     fn submit(&mut self, request: ReplicaRequest) {
-        let tag = request.tag;
-        let reply_bytes = match request.op {
-            ReplicaOp::Read => request.range.end.saturating_sub(request.range.start),
-            ReplicaOp::Digest(_) => DIGEST_BYTES as u64,
-            ReplicaOp::Modify { .. } | ReplicaOp::Copy { .. } | ReplicaOp::Flush | ReplicaOp::TrackChanges(_) => 0,
-            ReplicaOp::RecordLeave(_) | ReplicaOp::Resynced(_) | ReplicaOp::RemoveBitmap(_) => 0,
-            ReplicaOp::Joined(_) | ReplicaOp::Settled(_) | ReplicaOp::RecordMissing(..) | ReplicaOp::Epoch(_) => 0,
-        };
-        match self.encoder.request(request, &mut self.out) {
-            Ok(()) => {
-                self.open.insert(tag, reply_bytes);
-            }
-            Err(failure) => self.failed.push(ReplicaReply { tag, outcome: Err(failure) }),
+        if matches!(request.op, ReplicaOp::Read | ReplicaOp::Modify { .. }) {
+            self.stream.send.note_guest_traffic();
         }
+        self.enqueue(request, false);
+    }
+
+    fn submit_copy(&mut self, request: ReplicaRequest) {
+        self.enqueue(request, true);
     }
 
     fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<ReplicaReply>) -> Poll<Result<(), ReplicaSessionLost>> {
         if self.closed {
-            self.out.clear();
+            self.stream.out.clear();
             return Poll::Pending;
         }
 
         let before = done.len();
         done.append(&mut self.failed);
         if self.error.is_none() {
-            let sent = frame_writer::send(&mut self.out, cx, &mut self.send).map_err(ReplicaSessionError::Stream);
-            // Answers that have arrived still count, even if the stream accepts nothing more.
-            let received = self.receive(cx, done);
-            // The receive error wins, because it may carry the peer's reason for closing the session.
-            self.error = received.err().or(sent.err());
+            self.error = self.poll_streams(cx, done).err();
+        }
+        if let Some(copy_streams) = &mut self.copy_streams {
+            done[before..].iter().for_each(|reply| copy_streams.on_reply(reply.tag));
         }
 
         // Replies go first. The end of the session is reported by the next poll.
@@ -248,7 +283,8 @@ impl ReplicaClient for RemoteReplica {
         }
         let Some(reason) = self.error.take() else { return Poll::Pending };
         self.closed = true;
-        self.out.clear();
+        self.stream.out.clear();
+        self.copy_streams = None;
         Poll::Ready(Err(ReplicaSessionLost { reason: format!("{} on {}: {reason}", self.replica, self.node) }))
     }
 }

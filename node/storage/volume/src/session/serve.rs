@@ -1,24 +1,25 @@
 //! The server side of a replica session.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeMap, HashMap},
     future::poll_fn,
     task::{Context, Poll},
 };
 
 use bytes::Bytes;
 use pollux_disk::{BufferPool, ReadSegment};
-use pollux_link::{PeerLinkStreamError, RecvStream, SendStream, VerifiedPeer};
+use pollux_link::{COPY_CONNECTIONS, PeerLinkStreamError, RecvStream, SendStream, VerifiedPeer};
 use pollux_mirror::{ReplicaOp, ReplicaOpTag};
 use pollux_wire::{cbor_record, codec, id::Owner, limits::EncodedSizeLimit};
 use tokio::time::timeout;
 
 use super::{
-    BYTES_IN_FLIGHT_MAX, INBOX_BYTES, OPEN_TIMEOUT, REQUESTS_IN_FLIGHT_MAX, ReplicaOpenRequest, ReplicaOpenResponse,
-    frame_writer,
-    frames::{MalformedReplicaFrame, ReplicaFrameDecoder, ReplicaFrameEncoder, ReplicaRequestHeader, ReplicaSendQueue},
+    BYTES_IN_FLIGHT_MAX, OPEN_TIMEOUT, REQUESTS_IN_FLIGHT_MAX, ReplicaOpenRequest, ReplicaOpenResponse,
+    frame_stream::{FrameStream, FrameStreamEnd},
+    frames::{ReplicaFrameEncoder, ReplicaRequestHeader},
 };
 use crate::{
+    copy_stream_inbox::CopyStreamInbox,
     local::LocalReplica,
     registry::ReplicaRegistry,
     replica_client::{ReplicaClient, ReplicaReply, ReplicaRequest, ReplicaSessionLost},
@@ -28,6 +29,10 @@ use crate::{
 
 /// Maximum number of runs of each changed block bitmap in the first response. A run takes at most eleven bytes.
 const CHANGE_RUNS_MAX: usize = 1 << 18;
+/// The number of a session's own stream. Those for copies follow.
+const OWN_STREAM: u64 = 0;
+/// Maximum number of streams of a session: its own, those for copies, and earlier ones whose end has not arrived yet.
+const STREAMS_MAX: usize = 1 + 2 * COPY_CONNECTIONS as usize;
 
 /// The reason why a session has ended.
 #[derive(Debug, thiserror::Error)]
@@ -61,10 +66,8 @@ pub async fn serve(
     mut send: SendStream,
     recv: RecvStream,
 ) -> ReplicaSessionEndReason {
-    let claim = match cbor_record::decode::<ReplicaOpenRequest>(header, EncodedSizeLimit::Small) {
-        Ok(ReplicaOpenRequest { volume, replica, generation, incarnation, session, size }) => {
-            ReplicaClaim { volume, replica, generation, owner: Owner { node: peer.node, incarnation }, session, size }
-        }
+    let claim = match decode_claim(peer, header) {
+        Ok(claim) => claim,
         Err(error) => return ReplicaSessionEndReason::Handshake(error),
     };
 
@@ -76,12 +79,19 @@ pub async fn serve(
         Ok(OpenedReplicaSession { client, dirty_map, boot_id, written_generation: written }) => {
             // A coarser bitmap keeps the response small, and still has every change.
             let changes = dirty_map.changes().map(|chunks| chunks.coarsen(CHANGE_RUNS_MAX));
-            let response =
-                ReplicaOpenResponse::Opened { report: dirty_map, boot: boot_id, written, blake3: true, changes };
+            let inbox = registry.copy_streams().open(claim);
+            let response = ReplicaOpenResponse::Opened {
+                report: dirty_map,
+                boot: boot_id,
+                written,
+                blake3: true,
+                changes,
+                copy_streams: true,
+            };
             if let Err(error) = send_response(&mut send, &response).await {
                 return ReplicaSessionEndReason::Stream(error);
             }
-            let mut session = ReplicaServerSession::new(client, send, recv);
+            let mut session = ReplicaServerSession::new(client, inbox, send, recv);
             let end = poll_fn(|cx| session.poll_io(cx)).await;
             session.send_close(&end).await;
             end
@@ -99,6 +109,26 @@ pub async fn serve(
             ReplicaSessionEndReason::Refused(refusal)
         }
     }
+}
+
+/// Adds a stream for copies to the session that `peer` has opened with the same `header`.
+pub fn accept_copy_stream(
+    registry: &ReplicaRegistry,
+    peer: &VerifiedPeer,
+    header: &Bytes,
+    send: SendStream,
+    recv: RecvStream,
+) {
+    match decode_claim(peer, header) {
+        Ok(claim) => registry.copy_streams().deliver(&claim, (send, recv)),
+        Err(error) => tracing::warn!(peer = %peer.node, %error, "another daemon sent a malformed header for a copy"),
+    }
+}
+
+fn decode_claim(peer: &VerifiedPeer, header: &Bytes) -> Result<ReplicaClaim, codec::WireDecodeError> {
+    let ReplicaOpenRequest { volume, replica, generation, incarnation, session, size } =
+        cbor_record::decode(header, EncodedSizeLimit::Small)?;
+    Ok(ReplicaClaim { volume, replica, generation, owner: Owner { node: peer.node, incarnation }, session, size })
 }
 
 async fn open(
@@ -121,27 +151,35 @@ async fn send_response(send: &mut SendStream, response: &ReplicaOpenResponse) ->
 
 struct ReplicaServerSession {
     replica: LocalReplica,
-    send: SendStream,
-    recv: RecvStream,
-    decoder: ReplicaFrameDecoder<ReplicaRequestHeader>,
+    /// By number, from [`OWN_STREAM`].
+    streams: BTreeMap<u64, FrameStream<ReplicaRequestHeader>>,
+    last_stream: u64,
+    inbox: CopyStreamInbox,
+    buffers: BufferPool,
     encoder: ReplicaFrameEncoder,
-    out: ReplicaSendQueue,
-    /// Bytes of data of each request in flight.
-    in_flight: HashMap<ReplicaOpTag, usize>,
-    /// The sum of `in_flight`.
+    in_flight: HashMap<ReplicaOpTag, RequestInFlight>,
+    /// The bytes of `in_flight`.
     bytes: usize,
     done: Vec<ReplicaReply>,
 }
 
+struct RequestInFlight {
+    /// The stream for its reply.
+    stream: u64,
+    /// Its data, or that which it reads.
+    bytes: usize,
+}
+
 impl ReplicaServerSession {
-    fn new(replica: LocalReplica, send: SendStream, recv: RecvStream) -> Self {
+    fn new(replica: LocalReplica, inbox: CopyStreamInbox, send: SendStream, recv: RecvStream) -> Self {
+        let buffers = BufferPool::default();
         Self {
             replica,
-            send,
-            recv,
-            decoder: ReplicaFrameDecoder::new(BufferPool::default()),
+            streams: BTreeMap::from([(OWN_STREAM, FrameStream::new(send, recv, buffers.clone()))]),
+            last_stream: OWN_STREAM,
+            inbox,
+            buffers,
             encoder: ReplicaFrameEncoder::default(),
-            out: ReplicaSendQueue::default(),
             in_flight: HashMap::new(),
             bytes: 0,
             done: Vec::new(),
@@ -161,44 +199,81 @@ impl ReplicaServerSession {
 
     /// Reads requests, completes them and sends replies. `true` if any of these made progress.
     fn poll_once(&mut self, cx: &mut Context<'_>) -> Result<bool, ReplicaSessionEndReason> {
-        let received = self.read_requests(cx)?;
-        let completed = self.complete(cx)?;
-        let sent = frame_writer::send(&mut self.out, cx, &mut self.send)?;
-        Ok(received || completed || sent)
+        while let Some((send, recv)) = self.inbox.poll_next(cx) {
+            if self.streams.len() < STREAMS_MAX {
+                self.last_stream += 1;
+                self.streams.insert(self.last_stream, FrameStream::new(send, recv, self.buffers.clone()));
+            }
+        }
+
+        let mut progress = false;
+        let mut next = OWN_STREAM;
+        while let Some((&number, _)) = self.streams.range(next..).next() {
+            progress |= self.read_requests(number, cx)?;
+            next = number + 1;
+        }
+        progress |= self.complete(cx)?;
+        Ok(self.send_replies(cx)? || progress)
     }
 
     fn has_capacity(&self) -> bool {
         // Unsent replies count too, or a peer that never reads them could exhaust the memory (safety rule 20).
-        self.in_flight.len() < REQUESTS_IN_FLIGHT_MAX && self.bytes + self.out.bytes() < BYTES_IN_FLIGHT_MAX
+        let unsent: usize = self.streams.values().map(|stream| stream.out.bytes()).sum();
+        self.in_flight.len() < REQUESTS_IN_FLIGHT_MAX && self.bytes + unsent < BYTES_IN_FLIGHT_MAX
     }
 
-    /// Reads received bytes and submits complete requests. `true` if there were any.
-    fn read_requests(&mut self, cx: &mut Context<'_>) -> Result<bool, ReplicaSessionEndReason> {
+    /// Submits the complete requests of a stream. `true` if there were any.
+    fn read_requests(&mut self, number: u64, cx: &mut Context<'_>) -> Result<bool, ReplicaSessionEndReason> {
         let mut progress = false;
-        while self.has_capacity() {
-            if let Some(request) = self.decoder.next().map_err(malformed)? {
-                self.submit(request)?;
-                progress = true;
-                continue;
-            }
-            match self.recv.poll_read_chunk(cx, INBOX_BYTES) {
-                Poll::Pending => break,
-                Poll::Ready(Ok(Some(chunk))) => self.decoder.feed(chunk),
-                Poll::Ready(Ok(None)) => return Err(ReplicaSessionEndReason::Disconnected),
-                Poll::Ready(Err(error)) => return Err(error.into()),
+        while self.has_capacity()
+            && let Some(stream) = self.streams.get_mut(&number)
+        {
+            match stream.next_frame(cx) {
+                Ok(None) => break,
+                Ok(Some(request)) => {
+                    if number == OWN_STREAM && matches!(request.op, ReplicaOp::Read | ReplicaOp::Modify { .. }) {
+                        stream.send.note_guest_traffic();
+                    }
+                    self.submit(number, request)?;
+                    progress = true;
+                }
+                Err(FrameStreamEnd::Malformed(error)) => {
+                    return Err(ReplicaSessionEndReason::Malformed(error.to_string()));
+                }
+                // The client drops its streams for copies when they are idle, and ends the session if one breaks.
+                Err(_) if number != OWN_STREAM => drop(self.streams.remove(&number)),
+                Err(FrameStreamEnd::Finished) => return Err(ReplicaSessionEndReason::Disconnected),
+                Err(FrameStreamEnd::Broken(error)) => return Err(error.into()),
             }
         }
         Ok(progress)
     }
 
-    fn submit(&mut self, request: ReplicaRequest) -> Result<(), ReplicaSessionEndReason> {
+    /// `true` if anything was sent.
+    fn send_replies(&mut self, cx: &mut Context<'_>) -> Result<bool, ReplicaSessionEndReason> {
+        let mut progress = false;
+        for (number, stream) in &mut self.streams {
+            match stream.flush(cx) {
+                Ok(sent) => progress |= sent,
+                Err(error) if *number == OWN_STREAM => return Err(error.into()),
+                // Its receiving half ends, too.
+                Err(_) => {
+                    stream.out.clear();
+                    progress = true;
+                }
+            }
+        }
+        Ok(progress)
+    }
+
+    fn submit(&mut self, stream: u64, request: ReplicaRequest) -> Result<(), ReplicaSessionEndReason> {
         // A read counts with the memory that its data will take.
         let is_read = matches!(request.op, ReplicaOp::Read | ReplicaOp::Digest(_));
         let read_bytes = if is_read { request.range.end - request.range.start } else { 0 };
         let written_bytes = ReadSegment::total_bytes(&request.data);
         let bytes = usize::try_from(written_bytes + read_bytes).unwrap_or(BYTES_IN_FLIGHT_MAX);
         // Two requests with one tag would get ambiguous replies, and count as one against the limit.
-        if self.in_flight.insert(request.tag, bytes).is_some() {
+        if self.in_flight.insert(request.tag, RequestInFlight { stream, bytes }).is_some() {
             return Err(ReplicaSessionEndReason::Malformed(format!("duplicate request tag {}", request.tag.0)));
         }
         self.bytes += bytes;
@@ -214,8 +289,11 @@ impl ReplicaServerSession {
             Poll::Ready(Err(broken)) => return Err(ReplicaSessionEndReason::Revoked(broken)),
         }
         for reply in self.done.drain(..) {
-            self.bytes -= self.in_flight.remove(&reply.tag).unwrap_or(0);
-            self.encoder.reply(reply, &mut self.out);
+            let Some(RequestInFlight { stream, bytes }) = self.in_flight.remove(&reply.tag) else { continue };
+            self.bytes -= bytes;
+            if let Some(stream) = self.streams.get_mut(&stream) {
+                self.encoder.reply(reply, &mut stream.out);
+            }
         }
         Ok(true)
     }
@@ -227,22 +305,19 @@ impl ReplicaServerSession {
             Revoked(ReplicaSessionLost { reason }) | Malformed(reason) => reason,
             Disconnected | Refused(_) | Handshake(_) | Stream(_) => return,
         };
-        self.encoder.close(reason, &mut self.out);
+        let Some(stream) = self.streams.get_mut(&OWN_STREAM) else { return };
+        self.encoder.close(reason, &mut stream.out);
         let closing = async {
-            let sent = poll_fn(|cx| match frame_writer::send(&mut self.out, cx, &mut self.send) {
-                Ok(_) if self.out.bytes() == 0 => Poll::Ready(Ok(())),
+            let sent = poll_fn(|cx| match stream.flush(cx) {
+                Ok(_) if stream.out.bytes() == 0 => Poll::Ready(Ok(())),
                 Ok(_) => Poll::Pending,
                 Err(error) => Poll::Ready(Err(error)),
             });
             sent.await?;
-            self.send.finish()?;
-            self.send.wait_delivered().await
+            stream.send.finish()?;
+            stream.send.wait_delivered().await
         };
         // A peer that does not listen notices when the stream closes.
         let _ = timeout(OPEN_TIMEOUT, closing).await;
     }
-}
-
-fn malformed(error: MalformedReplicaFrame) -> ReplicaSessionEndReason {
-    ReplicaSessionEndReason::Malformed(error.to_string())
 }

@@ -170,7 +170,14 @@ impl Volume {
         match effect {
             MirrorEffect::Submit { replica, tag, request, op, range } => {
                 let data = self.prepare_request(replica, tag, request, &op, &range);
-                if let Err(failure) = self.peers.submit(replica, ReplicaRequest { tag, op, range, data }) {
+                let is_copy = request.is_none() && matches!(op, ReplicaOp::Read | ReplicaOp::Copy { .. });
+                let request = ReplicaRequest { tag, op, range, data };
+                let submitted = if is_copy {
+                    self.peers.submit_copy(replica, request)
+                } else {
+                    self.peers.submit(replica, request)
+                };
+                if let Err(failure) = submitted {
                     // The failure is queued, so that the mirror's remaining effects run before its next event.
                     self.events.push_back(MirrorInput::ReplicaOpDone { tag, outcome: Err(failure) });
                 }

@@ -232,11 +232,18 @@ impl ReplicaConnections {
     }
 
     pub(super) fn submit(&mut self, replica: ReplicaId, request: ReplicaRequest) -> Result<(), ReplicaOpError> {
-        let Some(client) = self.all.get_mut(&replica).and_then(|peer| peer.client.as_mut()) else {
-            return Err(ReplicaOpError::Io("it cannot be reached".to_owned()));
-        };
-        client.submit(request);
+        self.client(replica)?.submit(request);
         Ok(())
+    }
+
+    pub(super) fn submit_copy(&mut self, replica: ReplicaId, request: ReplicaRequest) -> Result<(), ReplicaOpError> {
+        self.client(replica)?.submit_copy(request);
+        Ok(())
+    }
+
+    fn client(&mut self, replica: ReplicaId) -> Result<&mut Box<dyn ReplicaClient>, ReplicaOpError> {
+        let client = self.all.get_mut(&replica).and_then(|peer| peer.client.as_mut());
+        client.ok_or_else(|| ReplicaOpError::Io("it cannot be reached".to_owned()))
     }
 
     pub(super) fn propose(&self, change: InSyncSetChange) {

@@ -8,16 +8,19 @@
 use std::{
     io,
     ops::Range,
-    sync::{Arc, atomic::Ordering},
+    sync::{Arc, Weak, atomic::Ordering},
     time::Duration,
 };
 
-use pollux_memory::{GuestMemory, HugePageCollapser, HugePageProgress, huge_pages_enabled};
+use pollux_memory::{HugePageCollapser, HugePageProgress, PageSet, huge_pages_enabled};
 use pollux_replication::{GuestResult, dirty_page_readers::FormerPairDirtyPages};
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::OwnedMutexGuard,
+    time::{Instant, sleep},
+};
 
 use super::{
-    super::{blocking, error_context, retained_memory::RETENTION},
+    super::{blocking, dirty_tracking::SharedDirtyTracker, error_context, retained_memory::RETENTION},
     QemuGuest,
 };
 
@@ -27,58 +30,80 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// memory.
 const RETRY_DELAY_MAX: Duration = Duration::from_mins(5);
 
-/// The huge pages that a standby has allocated.
+/// The huge pages that a standby has allocated. Clearing them is the largest part of receiving a guest, so its page
+/// streams do that in parallel.
 #[derive(Default)]
-pub(super) enum StandbyHugePages {
-    #[default]
-    Unused,
-    Allocating(HugePageCollapser),
-    /// The rest arrives in small pages. Each further attempt could make the kernel compact memory in vain.
-    Unavailable,
+pub(super) struct StandbyHugePages {
+    allocation: Allocation,
+    /// The tracker's lock, while any stream is allocating.
+    tracker: Weak<OwnedMutexGuard<SharedDirtyTracker>>,
 }
 
-impl StandbyHugePages {
-    fn is_done_with(&self, pages: Range<u64>) -> bool {
-        match self {
-            Self::Unused => false,
-            Self::Allocating(collapser) => collapser.has_allocated(pages),
-            Self::Unavailable => true,
-        }
-    }
-
-    fn allocate(&mut self, pid: i32, memory: &GuestMemory, pages: Range<u64>) -> io::Result<()> {
-        let mut collapser = match std::mem::replace(self, Self::Unavailable) {
-            Self::Unused if huge_pages_enabled() => HugePageCollapser::new(pid, memory)?,
-            Self::Allocating(collapser) => collapser,
-            Self::Unused | Self::Unavailable => return Ok(()),
-        };
-        collapser.allocate(memory, pages)?;
-        *self = Self::Allocating(collapser);
-        Ok(())
-    }
+#[derive(Default)]
+enum Allocation {
+    #[default]
+    NotBegun,
+    Begun {
+        collapser: Arc<HugePageCollapser>,
+        /// The huge pages that a stream has allocated, or is allocating.
+        claimed: PageSet,
+    },
+    /// The rest arrives in small pages. Each further attempt could make the kernel compact memory in vain.
+    Unavailable,
 }
 
 impl QemuGuest {
     /// Gives a standby huge pages for these small ones, if the host has some.
     pub(super) async fn allocate_huge_pages(&self, pages: Range<u64>) {
-        let mut huge_pages = self.standby_huge_pages.clone().lock_owned().await;
-        if huge_pages.is_done_with(pages.clone()) {
-            return;
+        if let Err(error) = self.try_allocate_huge_pages(pages).await {
+            tracing::debug!(vm = self.name(), %error, "the rest of the guest's memory arrives in small pages");
+            self.standby_huge_pages.lock().await.allocation = Allocation::Unavailable;
         }
-        let tracker = self.tracker.clone().lock_owned().await;
+    }
+
+    async fn try_allocate_huge_pages(&self, pages: Range<u64>) -> GuestResult<()> {
+        let mut standby = self.standby_huge_pages.lock().await;
+        if matches!(standby.allocation, Allocation::NotBegun) {
+            standby.allocation = self.begin_allocation().await?;
+        }
+        let Allocation::Begun { collapser, claimed } = &mut standby.allocation else { return Ok(()) };
+        let huge_pages = collapser.covering(pages.clone());
+        if huge_pages.clone().all(|page| claimed.contains(page)) {
+            return Ok(());
+        }
+        claimed.insert_range(huge_pages);
+        let collapser = collapser.clone();
+
+        let tracker = match standby.tracker.upgrade() {
+            Some(tracker) => tracker,
+            None => Arc::new(self.tracker.clone().lock_owned().await),
+        };
+        standby.tracker = Arc::downgrade(&tracker);
+        drop(standby);
         if tracker.is_tracking() || !self.is_standby.load(Ordering::Acquire) {
-            return;
+            return Ok(());
         }
 
+        let memory = self.memory.clone();
+        blocking(move || {
+            let _tracker = tracker;
+            collapser.allocate(&memory, pages).map_err(error_context("huge pages"))
+        })
+        .await
+    }
+
+    async fn begin_allocation(&self) -> GuestResult<Allocation> {
         let pid = self.machine.child().pid();
         let memory = self.memory.clone();
-        let allocate = move || {
-            let _tracker = tracker;
-            huge_pages.allocate(pid, &memory, pages).map_err(error_context("huge pages"))
-        };
-        if let Err(error) = blocking(allocate).await {
-            tracing::debug!(vm = self.name(), %error, "the rest of the guest's memory arrives in small pages");
-        }
+        blocking(move || {
+            if !huge_pages_enabled() {
+                return Ok(Allocation::Unavailable);
+            }
+            let collapser = HugePageCollapser::new(pid, &memory).map_err(error_context("huge pages"))?;
+            let claimed = PageSet::empty(collapser.covering(0..memory.pages()).end);
+            Ok(Allocation::Begun { collapser: Arc::new(collapser), claimed })
+        })
+        .await
     }
 
     /// Runs until the machine ends.
