@@ -27,6 +27,7 @@ mod migration_case;
 mod migration_report;
 mod migration_stats;
 mod outage_phases;
+mod pause_forecast;
 mod probe_process;
 mod qemu_checkpoint_cost;
 mod restart_daemon;
@@ -66,6 +67,10 @@ enum BenchSubcommand {
     Ceiling(ceiling::CeilingBenchOptions),
     /// Measures a guest's mirrored writes while another VM migrates over the same link.
     Interference(interference::InterferenceBenchOptions),
+    /// Compares the pause of migrations with their forecasts.
+    Forecast(pause_forecast::ForecastBenchOptions),
+    /// Fills a host with VMs and disks, drains and kills it, and accounts for every replica.
+    FullHost(full_host::FullHostBenchOptions),
     /// Migrates the disk of a writing guest with Pollux and with QEMU's mirror job.
     StorageMove(storage_move::StorageMoveBenchOptions),
     /// Measures the memory and the disk of the same guest under Pollux, and in a QEMU as libvirt starts it.
@@ -161,6 +166,13 @@ fn measure(bench: BenchSubcommand, workspace: &BenchWorkspace) -> Result<BenchRe
         BenchSubcommand::Interference(options) => {
             let rows = interference::run(&testbed()?, &options)?;
             BenchReport::new(&rows, self_healing::table(&rows), interference::verdicts(&rows))
+        }
+        BenchSubcommand::Forecast(options) => {
+            let rows = pause_forecast::run(&testbed()?, &options)?;
+            BenchReport::new(&rows, self_healing::table(&rows), pause_forecast::verdicts(&rows))
+        }
+        BenchSubcommand::FullHost(options) => {
+            BenchReport::plain(&full_host::run(&testbed()?, &options)?, full_host::table)
         }
         BenchSubcommand::StorageMove(options) => {
             let all = storage_move::run(&testbed()?, &options)?;

@@ -170,4 +170,7 @@ pub struct LockstepForecast {
     pub copy_ms: u64,
     /// Reason why lockstep would fail, such as a guest that writes too fast.
     pub why_not: Option<String>,
+    /// Set if lockstep would delay the guest's replies by more than 200 ms, with the cause.
+    #[serde(default)]
+    pub warning: Option<String>,
 }

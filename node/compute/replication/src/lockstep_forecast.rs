@@ -18,6 +18,8 @@ const BUFFER_BYTES_PER_S: f64 = 2e9;
 const EPOCHS: usize = 30;
 /// The first copy is complete when the rest takes no longer than this, in milliseconds.
 const FINAL_ROUND_MS_MAX: u64 = 100;
+/// Linux retransmits a TCP segment after this time at the earliest, and then takes the link for congested.
+pub const TOLERABLE_DELAY: Duration = Duration::from_millis(200);
 
 /// The expected epochs of a guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +27,9 @@ pub struct EpochForecast {
     /// Pause per epoch.
     #[serde(rename = "halted")]
     pub pause: Duration,
+    /// The part of that for finding the dirty pages, which grows with the guest's memory.
+    #[serde(default)]
+    pub scan: Duration,
     /// Maximum output delay: the wait for the next pause, and then until the secondary has that epoch.
     pub delay: Duration,
     /// Part of the time in which the guest would run, in percent.
@@ -38,6 +43,41 @@ pub struct EpochForecast {
     pub failure_reason: Option<String>,
 }
 
+impl EpochForecast {
+    /// A warning if lockstep would work, but so slowly that clients notice. `memory_mib` is the size of the guest.
+    #[must_use]
+    pub fn warning(&self, memory_mib: u64) -> Option<String> {
+        if self.delay <= TOLERABLE_DELAY {
+            return None;
+        }
+        let consequence = format!(
+            "while it is busy, its replies wait up to {} ms, and TCP clients retransmit after {} ms",
+            self.delay.as_millis(),
+            TOLERABLE_DELAY.as_millis()
+        );
+        let Some(fits_mib) =
+            lockstep_memory_mib_max(self.scan, memory_mib).filter(|max| (1024..memory_mib).contains(max))
+        else {
+            return Some(format!("its checkpoints take too long: {consequence}"));
+        };
+        Some(format!(
+            "it is too large for lockstep on this host: each checkpoint scans its memory for {} ms, so {consequence}; \
+             give it at most {} GiB, or use restart protection",
+            self.scan.as_millis(),
+            fits_mib >> 10
+        ))
+    }
+}
+
+/// The memory of the largest guest whose scans do not delay its replies too much, if `memory_mib` take this long to
+/// `scan`. `None`: the scan was too short to tell.
+#[must_use]
+pub fn lockstep_memory_mib_max(scan: Duration, memory_mib: u64) -> Option<u64> {
+    let delay = scan + interval(scan);
+    let mib = (u128::from(memory_mib) * TOLERABLE_DELAY.as_micros()).checked_div(delay.as_micros())?;
+    u64::try_from(mib).ok()
+}
+
 /// Simulates the epochs of a guest whose QEMU takes `save_pause` to pause it, save its devices and resume it.
 #[must_use]
 #[expect(
@@ -48,7 +88,8 @@ pub struct EpochForecast {
 )]
 pub fn simulate_epochs(sample: &MigrationForecastSample, save_pause: Duration) -> EpochForecast {
     // The pause of an epoch without dirty pages. The scan runs while QEMU saves, and takes longer for a large guest.
-    let base_pause = save_pause.max(Duration::from_millis(sample.scan_ms));
+    let scan = Duration::from_millis(sample.scan_ms);
+    let base_pause = save_pause.max(scan);
     let dirty_rate = sample.dirty_pages_per_s as f64;
     let working_set = sample.dirty_pages_max.max(1) as f64;
     let page_bytes = PAGE_BYTES as f64;
@@ -88,7 +129,9 @@ pub fn simulate_epochs(sample: &MigrationForecastSample, save_pause: Duration) -
     let is_too_large = epoch_bytes > STAGED_BYTES_MAX as f64;
     EpochForecast {
         pause,
-        delay: period,
+        scan,
+        // The transfer goes on while the guest is throttled, and after that.
+        delay: period + transfer.saturating_sub(throttled),
         speed_percent: (100.0 * run.as_secs_f64() / period.as_secs_f64()).round() as u32,
         wire_bytes_per_s: (wire_bytes / period.as_secs_f64()) as u64,
         copy_ms: total_ms,
@@ -126,6 +169,15 @@ mod tests {
     fn large_guest_is_paused_for_its_scan() {
         let large = simulate_epochs(&MigrationForecastSample { scan_ms: 100, ..guest(0, 1) }, PAUSE);
         assert_eq!((large.pause, large.delay), (Duration::from_millis(100), Duration::from_millis(600)));
+        let warning = large.warning(192 << 10).unwrap();
+        assert!(warning.contains("too large") && warning.contains("at most 64 GiB"), "{warning}");
+    }
+
+    #[test]
+    fn only_a_long_delay_is_warned_of_and_its_cause_is_named() {
+        assert_eq!(simulate_epochs(&guest(20_000, 50_000), PAUSE).warning(1024), None);
+        let warning = simulate_epochs(&guest(2_000_000, 260_000), PAUSE).warning(1024).unwrap();
+        assert!(!warning.contains("too large"), "{warning}");
     }
 
     #[test]

@@ -14,7 +14,7 @@ use pollux_state::{
     placement::{PlacementBlocker, PlacementBlockerKind, VmScheduler, live_blockers},
     vm::{DesiredVmState, Vm, VmOwnershipPhase, VmSpec},
 };
-use pollux_vm::convergence::{MigrationForecastSample, estimate_migration};
+use pollux_vm::convergence::{MigrationForecastSample, SWITCHOVER_OVERHEAD_MS, estimate_migration};
 use pollux_wire::limits::PAGE_BYTES;
 
 use crate::{
@@ -23,6 +23,7 @@ use crate::{
     peers::{rpc::ask, rpc_client::PeerClient},
     services::VmService,
     storage::{self, StorageMigrationOptions},
+    vms::switchover_history::switchover_ms,
 };
 
 /// Most targets that are checked for one VM.
@@ -201,17 +202,25 @@ impl MigrationPreflightChecker<'_> {
 
         match self.peers.query_owner(from, ask::Sample(vm.id, to.id)).await {
             Ok(sample) => {
+                let assumed_ms = SWITCHOVER_OVERHEAD_MS + sample.commit_ms;
+                let switchover_ms = self.expected_switchover_ms(vm, assumed_ms);
                 let mut forecast = forecast(sample, &options);
-                // The sample covers only memory. These devices lengthen the pause by measured amounts.
-                let screen_ms = if vm.spec.screen { SCREEN_MS } else { 0 };
-                let tpm_ms = if vm.spec.tpm().is_some() { TPM_MS } else { 0 };
-                let devices_ms = screen_ms + tpm_ms;
-                forecast.blackout_ms += devices_ms;
-                forecast.total_ms += held_back_ms + devices_ms;
+                forecast.blackout_ms = forecast.blackout_ms.saturating_sub(assumed_ms) + switchover_ms;
+                forecast.total_ms = forecast.total_ms.saturating_sub(assumed_ms) + switchover_ms + held_back_ms;
                 view.forecast = Some(forecast);
             }
             Err(reason) => view.no_forecast = Some(reason.to_string()),
         }
+    }
+
+    /// The pause of a VM without its memory: as in its own migrations, or else in those of others, or else `assumed_ms`.
+    fn expected_switchover_ms(&self, vm: &Vm, assumed_ms: u64) -> u64 {
+        switchover_ms(self.state, Some(vm.id)).unwrap_or_else(|| {
+            // These devices lengthen the pause by measured amounts.
+            let screen_ms = if vm.spec.screen { SCREEN_MS } else { 0 };
+            let tpm_ms = if vm.spec.tpm().is_some() { TPM_MS } else { 0 };
+            switchover_ms(self.state, None).unwrap_or(assumed_ms) + screen_ms + tpm_ms
+        })
     }
 }
 

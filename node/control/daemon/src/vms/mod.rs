@@ -25,3 +25,4 @@ pub(crate) mod secondary_candidates;
 pub(crate) mod spec_conversions;
 mod start_checks;
 mod status;
+mod switchover_history;

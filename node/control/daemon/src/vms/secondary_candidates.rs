@@ -130,7 +130,7 @@ impl VmService {
             _ if vm.pair.is_some() => (None, Some(already_paired_note(&state, vm))),
             (Some(owner), Some(node)) => {
                 match self.peers.query_owner(owner, ask::ForecastLockstep(vm.id, node.id)).await {
-                    Ok(epochs) => (Some(forecast(node, epochs)), None),
+                    Ok(epochs) => (Some(forecast(vm, node, epochs)), None),
                     Err(error) => (None, Some(error.to_string())),
                 }
             }
@@ -147,7 +147,7 @@ fn already_paired_note(state: &ClusterState, vm: &Vm) -> String {
     format!("{secondary} is already its secondary; `pollux vm show {}` shows the measured cost", vm.spec.name)
 }
 
-fn forecast(node: &Node, epochs: EpochForecast) -> LockstepForecast {
+fn forecast(vm: &Vm, node: &Node, epochs: EpochForecast) -> LockstepForecast {
     LockstepForecast {
         node: node.name.clone(),
         pause_us: micros(epochs.pause).into(),
@@ -155,6 +155,7 @@ fn forecast(node: &Node, epochs: EpochForecast) -> LockstepForecast {
         speed_percent: epochs.speed_percent,
         wire_bytes_per_s: epochs.wire_bytes_per_s,
         copy_ms: epochs.copy_ms,
+        warning: epochs.warning(vm.spec.memory_mib),
         why_not: epochs.failure_reason,
     }
 }

@@ -185,6 +185,9 @@ fn preflight_text(view: &LockstepPreflight) -> String {
             ),
             ("on the wire", rate_text(forecast.wire_bytes_per_s)),
         ]);
+        if let Some(warning) = &forecast.warning {
+            text += &format!("\nwarning: {warning}\n");
+        }
     }
     text
 }
@@ -226,6 +229,7 @@ mod tests {
                 wire_bytes_per_s: 4_000_000,
                 copy_ms: 2_100,
                 why_not: None,
+                warning: None,
             }),
             no_forecast: None,
         };
