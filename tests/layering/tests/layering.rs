@@ -42,7 +42,7 @@ pools: disk failpoints link mirror raft stamps state volume wire
 healing: state
 leader: healing raft state wire
 notify: api panics state
-daemon: agent api auth backup cloud-init disk failpoints healing http image leader link mirror net notify oidc panics pools qemu raft replication stamps state state-dir vm vnc volume wire
+daemon: agent api auth backup cloud-init disk failpoints healing http image leader link memory mirror net notify oidc panics pools qemu raft replication stamps state state-dir vm vnc volume wire
 lab: cgroup
 probe: wire
 chaos: api http lab probe state vnc wire

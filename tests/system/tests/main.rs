@@ -39,6 +39,7 @@ mod nic_reconnect;
 mod out_of_memory;
 mod over_ssh;
 mod panics;
+mod peer_check;
 mod poisonous_entries;
 mod pool_adoption;
 mod qemu_versions;

@@ -81,6 +81,7 @@ macro_rules! verbs {
                 Admin Write POST "/v1/nodes/{name}/labels" label_node(name): SetNodeLabelsRequest -> NodeView, "Set the labels of a node";
                 Admin Write POST "/v1/nodes/{name}/rack" set_rack(name): SetNodeRack -> NodeView, "Put a node into a rack";
                 Admin Write POST "/v1/nodes/{name}/memory-budget" set_memory_budget(name): SetMemoryBudget -> NodeView, "Set the memory budget of a node";
+                Admin SlowQuery POST "/v1/nodes/{name}/check" check_peer(name) -> PeerCheckView, "Measure the links, disks and scans of this node and another";
                 Admin Write POST "/v1/nodes/{name}/links" add_link(name): AddNodeLink -> NodeView, "Add a network link to a node";
                 Admin Write DELETE "/v1/nodes/{name}/links/{number}" remove_link(name, number) -> NodeView, "Remove a network link of a node";
                 Operator Write POST "/v1/vms/{name}/place" place_vm(name): SetVmAffinity -> VmView, "Set the affinity rules of a VM";
@@ -248,12 +249,12 @@ pub(crate) mod types {
         GrantGroupRole, GrowVm, GrowVolume, HealingView, ImageView, ImportExportJobView, ImportImage, ImportMachine,
         ImportVm, ImportVolume, InjectFault, InsertIso, InstallVm, IssuedUserKeyView, JoinTokenRequest, JoinTokenView,
         LoadBalancePlanView, LockstepPreflight, MigrateVm, MoveVolume, NodeView, NotifyChannelView, OperationView,
-        PlacementExplanationView, PlanDevices, PlanVm, PoolView, Preflight, PreflightView, ProveBackup, QuotaView,
-        RecoverySheetView, RecycleBinView, ReleaseLostVmRequest, RemoteAccessView, RemoveNode, RemoveRepository,
-        RemovedView, RenameVolume, RepositoryCheckView, RepositoryLossView, RepositoryView, ReserveUploadRequest,
-        ResourceUsageSample, RestartVm, RestoreBackup, RestoredVmView, RevokeGroupRole, SetBackupJob,
-        SetClusterSettings, SetHaRestartMode, SetMemoryBudget, SetNodeLabelsRequest, SetNodeRack, SetOidcProvider,
-        SetQuota, SetRepository, SetUserRole, SetVm, SetVmAffinity, SetVmProtectionRequest, SetVolume,
+        PeerCheckView, PlacementExplanationView, PlanDevices, PlanVm, PoolView, Preflight, PreflightView, ProveBackup,
+        QuotaView, RecoverySheetView, RecycleBinView, ReleaseLostVmRequest, RemoteAccessView, RemoveNode,
+        RemoveRepository, RemovedView, RenameVolume, RepositoryCheckView, RepositoryLossView, RepositoryView,
+        ReserveUploadRequest, ResourceUsageSample, RestartVm, RestoreBackup, RestoredVmView, RevokeGroupRole,
+        SetBackupJob, SetClusterSettings, SetHaRestartMode, SetMemoryBudget, SetNodeLabelsRequest, SetNodeRack,
+        SetOidcProvider, SetQuota, SetRepository, SetUserRole, SetVm, SetVmAffinity, SetVmProtectionRequest, SetVolume,
         SingleSignOnView, SnapshotCloneResultView, SnapshotRef, SnapshotView, StartVm, StopVm, TakeBack, Undelete,
         UploadedFileView, UsageView, UserView, VerificationView, VerifyRepository, VerifyVolume, VmDefinition,
         VmFromImage, VmPlan, VmView, VolumeFromImage, VolumeView,

@@ -15,6 +15,14 @@ pub struct CheckView {
     pub todo: String,
 }
 
+impl CheckView {
+    /// A result with its remedy `todo`, which is empty if none is needed.
+    #[must_use]
+    pub fn new(what: &str, state: CheckState, found: String, todo: &str) -> Self {
+        Self { what: what.into(), state, found, todo: todo.into() }
+    }
+}
+
 /// Result of one check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "lowercase")]

@@ -40,6 +40,7 @@ mod node;
 mod node_links;
 mod notifications;
 mod operation;
+mod peer_check;
 mod placement_explanation;
 mod pool;
 mod protection;
@@ -115,6 +116,7 @@ pub use operation::{
     DowntimeBreakdownView, MigrationStatsView, OperationKind, OperationResult, OperationView, ProgressView,
     StorageMigrationStatsView,
 };
+pub use peer_check::{HostMeasurement, LinkMeasurement, PeerCheckView, SyncMeasurement};
 pub use placement_explanation::{PlacementCandidateView, PlacementExplanationView, RECENT_EVENTS_MAX};
 pub use pool::{AddPool, PoolState, PoolView};
 pub use protection::{

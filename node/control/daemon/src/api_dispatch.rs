@@ -14,12 +14,12 @@ use pollux_api::{
     CreateVm, CreateVolume, DeleteVm, DeleteVolume, DrainNode, DrainPlan, EjectIso, EventsQuery, EventsView,
     ExportVolume, FailoverDrillRequest, GrowVm, GrowVolume, HealingView, ImageView, ImportExportJobView, ImportImage,
     ImportMachine, ImportVm, ImportVolume, InsertIso, InstallVm, JoinTokenRequest, JoinTokenView, ListQuery,
-    LoadBalancePlanView, LockstepPreflight, MigrateVm, MoveVolume, NodeView, OperationView, PlacementExplanationView,
-    PlanDevices, PlanVm, PoolView, Preflight, PreflightView, ReleaseLostVmRequest, RemoveNode, RemovedView,
-    RenameVolume, ReserveUploadRequest, RestartVm, SetClusterSettings, SetHaRestartMode, SetMemoryBudget,
-    SetNodeLabelsRequest, SetNodeRack, SetVm, SetVmAffinity, SetVmProtectionRequest, SetVolume, StartVm, StopVm,
-    TakeBack, UploadedFileView, UserView, VerificationView, VerifyVolume, VmDefinition, VmFromImage, VmPlan,
-    VmSerialConsoleLog, VmView, VolumeFromImage, VolumeView, console::ConsoleStartPosition,
+    LoadBalancePlanView, LockstepPreflight, MigrateVm, MoveVolume, NodeView, OperationView, PeerCheckView,
+    PlacementExplanationView, PlanDevices, PlanVm, PoolView, Preflight, PreflightView, ReleaseLostVmRequest,
+    RemoveNode, RemovedView, RenameVolume, ReserveUploadRequest, RestartVm, SetClusterSettings, SetHaRestartMode,
+    SetMemoryBudget, SetNodeLabelsRequest, SetNodeRack, SetVm, SetVmAffinity, SetVmProtectionRequest, SetVolume,
+    StartVm, StopVm, TakeBack, UploadedFileView, UserView, VerificationView, VerifyVolume, VmDefinition, VmFromImage,
+    VmPlan, VmSerialConsoleLog, VmView, VolumeFromImage, VolumeView, console::ConsoleStartPosition,
 };
 use pollux_auth::ApiKeySecret;
 use pollux_http::{
@@ -413,6 +413,10 @@ impl Hosts for Daemon {
 
     fn start_cluster(&self) -> impl Future<Output = Result<ClusterShutdownView, ApiError>> {
         self.nodes.start_cluster()
+    }
+
+    fn check_peer(&self, name: &str) -> impl Future<Output = Result<PeerCheckView, ApiError>> {
+        self.nodes.check_peer(name)
     }
 
     fn add_link(&self, name: &str, request: AddNodeLink) -> impl Future<Output = Result<NodeView, ApiError>> {

@@ -243,7 +243,7 @@ impl CliCommand {
             self,
             Self::Cluster(ClusterSubcommand::Init(_) | ClusterSubcommand::Recover(_) | ClusterSubcommand::DropEntry(_))
                 | Self::Node(
-                    NodeSubcommand::Check(_)
+                    NodeSubcommand::Check(node::NodeCheckArgs { peer: None, .. })
                         | NodeSubcommand::Join(_)
                         | NodeSubcommand::Run(_)
                         | NodeSubcommand::Readdress(_)

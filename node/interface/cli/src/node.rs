@@ -3,6 +3,7 @@
 mod check;
 mod drain;
 mod link;
+mod peer_check;
 mod readdress;
 mod remove;
 mod run;
@@ -31,7 +32,7 @@ use super::{
     suggest,
 };
 
-pub(crate) use check::{DEFAULT_FIRMWARE, DEFAULT_QEMU};
+pub(crate) use check::{DEFAULT_FIRMWARE, DEFAULT_QEMU, NodeCheckArgs};
 pub use run::{LogFormat, NodeRunArgs};
 
 /// Longest token read from standard input, in bytes.
@@ -40,7 +41,7 @@ const TOKEN_BYTES_MAX: u64 = 4096;
 /// Node commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeSubcommand {
-    /// Check this host against the requirements for a node.
+    /// Check this host against the requirements for a node, or measure it with another node.
     #[command(after_help = check::AFTER_HELP)]
     Check(check::NodeCheckArgs),
     /// Join a cluster with a token from `pollux cluster token`. Then start the daemon with `pollux node run`.

@@ -1,8 +1,9 @@
-//! Temporary files for the data that guests overwrite during a backup.
+//! Temporary files for the data that guests overwrite during a backup, and for measurements.
 
 use std::{
     fs::File,
     io,
+    path::PathBuf,
     sync::{Arc, atomic::AtomicU64},
 };
 
@@ -10,7 +11,7 @@ use pollux_disk::Pool;
 use pollux_volume::ScratchFile;
 use rustix::fs::{MemfdFlags, Mode, OFlags};
 
-use crate::NodeStorage;
+use crate::{NodeStorage, local_pools::PoolOpenError};
 
 /// The share of a pool's free space that one backup may use.
 const FREE_SPACE_DIVISOR: u64 = 4;
@@ -34,6 +35,14 @@ impl NodeStorage {
             create(&sizes, MEMORY_BYTES_MAX, || rustix::fs::memfd_create("scratch", MemfdFlags::CLOEXEC))
         })
         .await?
+    }
+
+    /// The directory in which a pool of this node keeps its files.
+    ///
+    /// # Errors
+    /// The reason why the pool is not open.
+    pub fn pool_directory(&self, pool: &pollux_state::volume::Pool) -> Result<PathBuf, Arc<PoolOpenError>> {
+        Ok(self.inner.pools.try_get(pool)?.path().to_owned())
     }
 
     /// The working pool on a disk that has the most free space.

@@ -44,13 +44,14 @@ pub async fn check(qemu: &Path, firmware: &Path) -> std::io::Result<Vec<CheckVie
     let path = env::var_os("PATH").unwrap_or_default();
     let mut all = findings(&facts, qemu, uefi, |program| on_path(program, &path));
     if let Err(error) = swtpm {
-        let todo = "run this check as root; look for AppArmor or SELinux denials in `journalctl --dmesg`";
-        all.push(view(TPM, CheckState::Optional, error_chain(&error), todo));
+        let todo = "run this check as root; look for AppArmor or SELinux denials in `journalctl --dmesg` \
+                    (docs/hosts.md, \"Distributions\")";
+        all.push(CheckView::new(TPM, CheckState::Optional, error_chain(&error), todo));
     }
     for bridge in &facts.bridges {
         let blocked = pollux_agent::check_firewall(bridge).await;
         // Optional, because guests may use other bridges.
-        all.extend(blocked.map(|reason| view("firewall", CheckState::Optional, reason.to_string(), "")));
+        all.extend(blocked.map(|reason| CheckView::new("firewall", CheckState::Optional, reason.to_string(), "")));
     }
     Ok(all)
 }
@@ -61,10 +62,6 @@ fn on_path(program: &str, path: &std::ffi::OsStr) -> bool {
     env::split_paths(path).chain(["/usr/sbin".into(), "/sbin".into()]).any(|dir| dir.join(program).is_file())
 }
 
-pub(super) fn view(what: &str, state: CheckState, found: String, todo: &str) -> CheckView {
-    CheckView { what: what.into(), state, found, todo: todo.into() }
-}
-
 /// Turns the probed `facts` into the checklist for the user. `has` tells whether a program is installed.
 fn findings(
     facts: &HostCapabilities,
@@ -72,11 +69,11 @@ fn findings(
     uefi: Result<&str, impl Display>,
     has: impl Fn(&str) -> bool,
 ) -> Vec<CheckView> {
-    let passed = |what, found| view(what, CheckState::Ok, found, "");
+    let passed = |what, found| CheckView::new(what, CheckState::Ok, found, "");
     let mut all = vec![passed("kernel", format!("Linux {}", facts.kernel))];
     all.push(if facts.qemu.is_empty() {
         let todo = "apt install qemu-system-x86, or give another path with --qemu";
-        view("QEMU", CheckState::Missing, format!("{} does not run", qemu.display()), todo)
+        CheckView::new("QEMU", CheckState::Missing, format!("{} does not run", qemu.display()), todo)
     } else {
         passed("QEMU", facts.qemu.clone())
     });
@@ -86,40 +83,40 @@ fn findings(
     } else {
         let todo = "enable virtualisation in the host's firmware, and run `modprobe kvm_intel` or `modprobe kvm_amd`";
         let found = format!("{}, without KVM: QEMU emulates them, and guests are many times slower", facts.processors);
-        view("processors", CheckState::Optional, found, todo)
+        CheckView::new("processors", CheckState::Optional, found, todo)
     });
 
     // Live migration must know which pages a guest writes. The field holds the reason why the kernel cannot tell.
     all.push(if facts.dirty_tracking_error.is_empty() {
         passed("moving VMs", "the kernel can track the guests' writes".to_owned())
     } else {
-        view("moving VMs", CheckState::Missing, facts.dirty_tracking_error.clone(), "")
+        CheckView::new("moving VMs", CheckState::Missing, facts.dirty_tracking_error.clone(), "")
     });
 
     all.extend(facts.missing_reasons().map(|reason| {
         // Without the fence no VM gets a NIC; the other deficiencies only weaken guest confinement.
         let state =
             if facts.missing_reason(FENCE) == Some(reason) { CheckState::Missing } else { CheckState::Optional };
-        view("guests", state, reason.to_owned(), "")
+        CheckView::new("guests", state, reason.to_owned(), "")
     }));
 
     all.push(if facts.bridges.is_empty() {
         let todo = "create a bridge on a NIC of this host, with the same name on every node (docs/start.md, \
                     \"A bridge that lasts a reboot\")";
-        view("bridges", CheckState::Optional, "none: guests have no network".to_owned(), todo)
+        CheckView::new("bridges", CheckState::Optional, "none: guests have no network".to_owned(), todo)
     } else {
         passed("bridges", facts.bridges.join(", "))
     });
 
     all.push(match uefi {
         Ok(build) => passed("UEFI", build.to_owned()),
-        Err(reason) => view("UEFI", CheckState::Optional, reason.to_string(), "apt install ovmf"),
+        Err(reason) => CheckView::new("UEFI", CheckState::Optional, reason.to_string(), "apt install ovmf"),
     });
 
     for (program, purpose, state, package) in PROGRAMS {
         if !has(program) {
             let found = format!("{program} is not installed");
-            all.push(view(purpose, state, found, &format!("apt install {package}")));
+            all.push(CheckView::new(purpose, state, found, &format!("apt install {package}")));
         }
     }
     all

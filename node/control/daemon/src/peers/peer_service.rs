@@ -29,7 +29,7 @@ use pollux_wire::{
 
 use crate::{
     daemon::Daemon,
-    nodes::{clock_skew, join_admission},
+    nodes::{clock_skew, join_admission, peer_check},
     peers::rpc_handlers,
     vms::{console, screen},
 };

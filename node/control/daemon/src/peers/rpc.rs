@@ -45,6 +45,8 @@ const STORE_KEY_MS_MAX: u64 = 4_000;
 const REPOSITORY_MS_MAX: u64 = pollux_api::REPOSITORY_TIMEOUT_MS_DEFAULT + 10_000;
 /// Timeout for a question to a guest agent, which may have to answer another first, in milliseconds.
 const PROBE_MS_MAX: u64 = 12_000;
+/// Timeout for measuring all links to a node, or all disks of one, in milliseconds.
+const MEASURE_MS_MAX: u64 = 90_000;
 /// Timeout for injecting a fault, which must be committed first, in milliseconds.
 const INJECT_MS_MAX: u64 = 9_000;
 
@@ -167,6 +169,10 @@ rpcs! {
     MeanCpuUsage -> crate::monitoring::usage_history::MeanCpuUsage, RPC_MS_MAX, Again, Local;
     /// Whether the node could listen on this address.
     CheckAddress(address: std::net::SocketAddr) -> Result<(), RemoteError>, RPC_MS_MAX, Again, Local;
+    /// Measures the links on which the node sends to another.
+    MeasureLinks(to: NodeId) -> Result<Vec<pollux_api::LinkMeasurement>, ApiError>, MEASURE_MS_MAX, Never, Recent;
+    /// Measures the node's disks and scans.
+    MeasureHost -> Result<pollux_api::HostMeasurement, ApiError>, MEASURE_MS_MAX, Never, Recent;
     /// Snapshots the disks of a running VM.
     Snapshot(taking: SnapshotVolumesRpcRequest) -> Result<SnapshotOutcome, ApiError>, SNAPSHOT_MS_MAX, Never, Recent;
     /// Notifies a guest that its volume has grown.

@@ -223,6 +223,8 @@ async fn dispatch(daemon: &Daemon, rpc: RpcRequest) -> Result<Bytes, RemoteError
         RpcRequest::CheckAddress(address) => {
             json::<ask::CheckAddress>(&for_peer(crate::nodes::links::check_local_address(address)))
         }
+        RpcRequest::MeasureLinks(to) => json::<ask::MeasureLinks>(&Box::pin(daemon.nodes.measure_links(to)).await),
+        RpcRequest::MeasureHost => json::<ask::MeasureHost>(&Box::pin(daemon.nodes.measure_host()).await),
         RpcRequest::UsageHistory(vm) => json::<ask::UsageHistory>(&daemon.monitoring.usage_history.lock().series(vm)),
         RpcRequest::StoreCaKey(key) => {
             json::<ask::StoreCaKey>(&for_peer(ca_key_replication::store_key(&daemon.ca_key, &key).await))

@@ -17,9 +17,13 @@ pub(crate) const DEFAULT_QEMU: &str = "/usr/bin/qemu-system-x86_64";
 pub(crate) const DEFAULT_FIRMWARE: &str = "/usr/share/OVMF";
 
 pub(crate) const AFTER_HELP: &str = "\
-It contacts no other host, and works before `pollux cluster init` and `pollux node join`. The exit code is 4 if a \
-requirement is missing. A node works without the optional parts. --witness checks a machine that only votes (`pollux \
-cluster token --witness`).";
+Without --peer it contacts no other host, and works before `pollux cluster init` and `pollux node join`. The exit code \
+is 4 if a requirement is missing. A node works without the optional parts. --witness checks a machine that only votes (`pollux \
+cluster token --witness`).
+
+--peer needs a running cluster. It measures the throughput, latency and MTU of the links to that node, and on both nodes \
+the sync latency of the log and the pools and the speed of scans for dirty pages. It then says what to expect of migration, \
+lockstep and mirrored volumes. The exit code is 4 if one of them is impossible.";
 
 /// Arguments of `node check`.
 #[derive(Debug, Args)]
@@ -33,12 +37,18 @@ pub(crate) struct NodeCheckArgs {
     /// Check the requirements of a witness: a disk with fast, durable flushes.
     #[arg(long)]
     witness: bool,
+    /// Measure this node and another one of its cluster, and the links between them.
+    #[arg(long, value_name = "NODE", conflicts_with = "witness")]
+    pub(crate) peer: Option<String>,
     /// With --witness: its state directory, whose disk is tested.
     #[arg(long, env = "POLLUX_DIR", default_value = DEFAULT_DIR)]
     dir: PathBuf,
 }
 
 pub(crate) async fn run(context: &CliContext, verb: NodeCheckArgs) -> Result<(), CliError> {
+    if let Some(peer) = &verb.peer {
+        return super::peer_check::run(context, peer).await;
+    }
     let found = if verb.witness {
         context.daemon.check_witness(&verb.dir)
     } else {

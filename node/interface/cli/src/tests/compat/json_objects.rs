@@ -196,6 +196,7 @@ pub(super) fn all_outputs() -> Vec<(&'static str, JsonShape)> {
         ("manual", JsonShape::from_example(&json!({ "dir": "x", "pages": ["x"] }))),
         ("moved-node", JsonShape::from_example(&json!(moved))),
         ("node", JsonShape::of::<NodeView>()),
+        ("peer-check", JsonShape::of::<pollux_api::PeerCheckView>()),
         ("notification", JsonShape::of::<NotificationMessage>()),
         ("settings", JsonShape::of::<ClusterSettingsView>()),
         ("operation", JsonShape::of::<OperationView>()),

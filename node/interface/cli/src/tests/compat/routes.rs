@@ -65,6 +65,7 @@ pub(super) const ROUTES: &[(&str, &str, &str)] = &[
     ("POST /v1/nodes/{name}/undrain", "", "node"),
     ("POST /v1/nodes/{name}/ca-key", "", "node"),
     ("POST /v1/nodes/{name}/remove", "remove-node", "removed-node"),
+    ("POST /v1/nodes/{name}/check", "", "peer-check"),
     ("POST /v1/nodes/{name}/links", "add-link", "node"),
     ("POST /v1/nodes/{name}/rack", "set-rack", "node"),
     ("POST /v1/nodes/{name}/memory-budget", "set-memory-budget", "node"),
