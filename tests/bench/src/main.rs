@@ -17,6 +17,7 @@ mod device_overhead;
 mod dirty_scan;
 mod disk_server;
 mod failover;
+mod full_host;
 mod guest_speed;
 mod ha_restart;
 mod interference;
