@@ -185,12 +185,20 @@ impl Tap {
             up: self.vlans.is_empty(),
             ..NetInterfaceSettingsPatch::default()
         };
+        let attach_failed = |error: io::Error| {
+            let is_full = error.raw_os_error() == Some(rustix::io::Errno::XFULL.raw_os_error());
+            failed(if is_full {
+                "attaching to a bridge that has Linux's maximum of 1,023 ports"
+            } else {
+                "attaching to the bridge"
+            })(error)
+        };
         if self.vlans.is_empty() {
-            return netlink::set_link(self.index, attach).map_err(failed("attaching to the bridge"));
+            return netlink::set_link(self.index, attach).map_err(attach_failed);
         }
 
         netlink::detach(self.index).map_err(failed("bringing the interface down"))?;
-        netlink::set_link(self.index, attach).map_err(failed("attaching to the bridge"))?;
+        netlink::set_link(self.index, attach).map_err(attach_failed)?;
         let up = NetInterfaceSettingsPatch { up: true, ..NetInterfaceSettingsPatch::default() };
         let set = netlink::set_vlan_entries(self.index, &self.vlans.entries())
             .and_then(|()| netlink::set_link(self.index, up));
