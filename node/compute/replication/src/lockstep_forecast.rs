@@ -44,7 +44,7 @@ pub struct EpochForecast {
 }
 
 impl EpochForecast {
-    /// A warning if lockstep would work, but so slowly that clients notice. `memory_mib` is the size of the guest.
+    /// A warning if lockstep would work, but so slowly that clients notice. `memory_mib` is the most that the guest may have.
     #[must_use]
     pub fn warning(&self, memory_mib: u64) -> Option<String> {
         if self.delay <= TOLERABLE_DELAY {
@@ -62,7 +62,7 @@ impl EpochForecast {
         };
         Some(format!(
             "it is too large for lockstep on this host: each checkpoint scans its memory for {} ms, so {consequence}; \
-             give it at most {} GiB, or use restart protection",
+             give it at most {} GiB of memory and of --max-memory, or use restart protection",
             self.scan.as_millis(),
             fits_mib >> 10
         ))

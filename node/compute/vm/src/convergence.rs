@@ -31,6 +31,10 @@ pub const ROUNDS_MAX: u32 = 60;
 pub const SWITCHOVER_OVERHEAD_MS: u64 = 30;
 /// Scans during the pause: one for the guest's last writes, and one for those of its devices while they are saved.
 const SCANS_PER_SWITCHOVER: u64 = 2;
+/// A guest is too large for its budget only if none of this many scans was fast enough, and the last one had at most this
+/// many pages to find.
+const TOO_LARGE_ROUNDS_MIN: u32 = 5;
+const TOO_LARGE_PAGES_MAX: u64 = 4096;
 /// A dirty set within the budget gets another round if it takes longer than this many milliseconds: less is negligible
 /// beside [`SWITCHOVER_OVERHEAD_MS`].
 pub const GOOD_ENOUGH_MS: u64 = 3;
@@ -69,6 +73,8 @@ pub enum PrecopyRoundVerdict {
     AnotherRound,
     /// The migration does not converge; holds the reason, with numbers. A throttled round may follow.
     Stalled(String),
+    /// The scans alone exceed the budget, so no throttling can help; holds the reason and the remedy.
+    TooLarge(String),
 }
 
 /// Estimates link bandwidth and dirty rate from the rounds.
@@ -153,6 +159,21 @@ impl ConvergenceTracker {
             let copy_ms = predicted - self.overhead_ms(commit_ms);
             let enough = copy_ms <= GOOD_ENOUGH_MS || !worthwhile || self.rounds_within_budget > FITTING_ROUNDS_MAX;
             return if enough { PrecopyRoundVerdict::SwitchOver } else { PrecopyRoundVerdict::AnotherRound };
+        }
+
+        // A budget that no guest could meet is not a matter of this one's size.
+        let is_too_large = (SWITCHOVER_OVERHEAD_MS..self.overhead_ms(0)).contains(&budget_ms);
+        if is_too_large && pending_pages <= TOO_LARGE_PAGES_MAX {
+            // The next scan may be faster.
+            if round < TOO_LARGE_ROUNDS_MIN {
+                return PrecopyRoundVerdict::AnotherRound;
+            }
+            return PrecopyRoundVerdict::TooLarge(format!(
+                "each scan of its maximum memory for dirty pages takes {} ms, and a switchover needs two, which exceeds \
+                 the limit of {budget_ms} ms; allow more with --max-blackout {}ms",
+                self.scan_ms.unwrap_or(0),
+                predicted.saturating_mul(3) / 2
+            ));
         }
 
         // The pause would be too long. Count the consecutive rounds that brought no real progress.
@@ -265,6 +286,10 @@ pub fn estimate_migration(sample: &MigrationForecastSample, budget_ms: u64, may_
         match verdict {
             PrecopyRoundVerdict::AnotherRound => {}
             PrecopyRoundVerdict::SwitchOver => break,
+            PrecopyRoundVerdict::TooLarge(reason) => {
+                plan.stall_reason = Some(reason);
+                break;
+            }
             PrecopyRoundVerdict::Stalled(reason) => {
                 // Like a real migration, slow the guest down one more step, or give up if that is not possible.
                 if may_throttle && let Some(percent) = next_throttle_step(plan.throttle_percent) {
@@ -343,6 +368,7 @@ mod tests {
                 AnotherRound => {}
                 Stalled(report) => break report,
                 SwitchOver => panic!("50,000 pages do not fit 300 ms at 50,000 pages per second"),
+                PrecopyRoundVerdict::TooLarge(reason) => panic!("{reason}"),
             }
         };
         assert_eq!(rounds, STALLED_ROUNDS_MAX + 1);
@@ -427,5 +453,23 @@ mod tests {
         let hot = MigrationForecastSample { dirty_pages_per_s: 1_000_000, dirty_pages_max: 2_000, ..IDLE };
         let plan = estimate_migration(&hot, 300, false);
         assert_eq!((plan.stall_reason.clone(), plan.blackout_ms), (None, SWITCHOVER_OVERHEAD_MS + 5 + 79), "{plan:?}");
+    }
+
+    #[test]
+    fn idle_guest_whose_scans_exceed_the_budget_fails_soon_and_unthrottled() {
+        let sample = MigrationForecastSample {
+            pages: 100_000,
+            zero_permille: 0,
+            wire_permille: 1000,
+            dirty_pages_per_s: 100,
+            dirty_pages_max: 100,
+            bytes_per_s: 1_000_000_000,
+            commit_ms: 2,
+            scan_ms: 200,
+        };
+        let plan = estimate_migration(&sample, 300, true);
+        assert!(plan.rounds <= TOO_LARGE_ROUNDS_MIN + 1 && plan.throttle_percent == 0, "{plan:?}");
+        assert!(plan.stall_reason.unwrap().ends_with("--max-blackout 648ms"));
+        assert_eq!(estimate_migration(&sample, 648, true).stall_reason, None);
     }
 }

@@ -433,6 +433,7 @@ impl MigrationSourceRole {
                 core.start_confirming_read(fx);
             }
             PrecopyRoundVerdict::AnotherRound => self.send_round(fx, round + 1),
+            PrecopyRoundVerdict::TooLarge(why) => self.fail(why),
             PrecopyRoundVerdict::Stalled(why) => {
                 // The guest dirties memory about as fast as it is sent. Slow it down one more step, if that is allowed.
                 if self.may_throttle

@@ -155,7 +155,7 @@ fn forecast(vm: &Vm, node: &Node, epochs: EpochForecast) -> LockstepForecast {
         speed_percent: epochs.speed_percent,
         wire_bytes_per_s: epochs.wire_bytes_per_s,
         copy_ms: epochs.copy_ms,
-        warning: epochs.warning(vm.spec.memory_mib),
+        warning: epochs.warning(vm.spec.max_memory_mib.unwrap_or(vm.spec.memory_mib)),
         why_not: epochs.failure_reason,
     }
 }

@@ -136,6 +136,7 @@ fn convergence_hint(limited: bool, throttled: bool) -> String {
     if !throttled {
         options.push("add --allow-throttle, which slows the guest down");
     }
+    options.push("raise --max-blackout");
     options.push("add --warm, which pauses the guest for the whole copy");
     format!("wait until the guest writes less, or {}", options.join("; or "))
 }
