@@ -47,7 +47,7 @@ impl VmSpec {
         }
         Some(format!(
             "VM {} has nested virtualisation, so its memory cannot be copied while it runs; migrate it while it is \
-             stopped and use restart protection, or remove the flag {flag} with `pollux vm set {0} --cpu`",
+             stopped and use restart protection, or remove the flag {flag} with `pollux vm set {0} --cpu MODEL`",
             self.name
         ))
     }

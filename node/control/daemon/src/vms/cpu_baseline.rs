@@ -24,30 +24,34 @@ const OLDEST: (u32, u32) = (7, 2);
 /// The default CPU model for a graphical installer.
 const GRAPHICAL: &str = "graphical";
 
-/// Chooses the machine type and the CPU model of a VM. Empty: the best that all nodes have. `cpu` may also be a level.
+/// Chooses the machine type and the CPU model of a VM. Empty: the best that all nodes have. `cpu` may also be a level,
+/// and either may be followed by flags.
 pub(crate) fn machine_and_cpu(state: &ClusterState, machine: String, cpu: String) -> (String, String) {
     let hosts = || state.nodes.values().map(|node| &node.capabilities);
-    let is_default = cpu.is_empty() || cpu.eq_ignore_ascii_case(GRAPHICAL);
-    let (machine, mut cpu) = choose(hosts(), machine, cpu);
-    let is_level = CPU_LEVELS.iter().any(|(_, level)| *level == cpu);
+    let (model, own_flags) = cpu.split_at(cpu.find(',').unwrap_or(cpu.len()));
+    let is_default = model.is_empty() || model.eq_ignore_ascii_case(GRAPHICAL);
+    let (machine, mut chosen) = choose(hosts(), machine, model.to_owned());
+    // A level may also be written out.
+    let is_level = CPU_LEVELS.iter().any(|(_, level)| *level == chosen || *level == cpu);
     // A guest's kernel tells by family and model which mitigations it needs, and a level has those of a CPU of 2003.
     if state.level >= HARDWARE_VERSIONS_SINCE
         && is_default
         && let Some(model) = newest_common_model(hosts())
     {
         // Microcode updates switch TSX off, after which the VM would no longer start.
-        cpu = format!("{model},-hle,-rtm");
+        chosen = format!("{model},-hle,-rtm");
     }
+    let mut common = String::new();
     // An x86-64 level or the default gets the vulnerability mitigations that all hosts have. Older nodes reject such a
     // long string.
     if state.level >= LONG_CPUS_SINCE && is_level {
-        cpu += &common_flags(hosts(), HostCapabilities::cpu_mitigations);
+        common += &common_flags(hosts(), HostCapabilities::cpu_mitigations);
     }
     // Other features are added only by default: a user who names a level gets no more than that.
     if state.level >= LARGE_GUESTS_SINCE && is_default {
-        cpu += &common_flags(hosts(), HostCapabilities::cpu_features);
+        common += &common_flags(hosts(), HostCapabilities::cpu_features);
     }
-    (machine, cpu)
+    (machine, chosen + own_flags + &common)
 }
 
 fn newest_common_model<'a>(hosts: impl Iterator<Item = &'a HostCapabilities>) -> Option<&'a str> {
@@ -180,6 +184,14 @@ mod tests {
         };
         assert_eq!(machine(&["pc-q35-rhel10.0.0", "pc-q35-rhel9.6.0"]), "pc-q35-rhel9.6.0");
         assert_eq!(machine(&["pc-q35-9.1", "pc-q35-9.1"]), "pc-q35-9.1");
+    }
+
+    #[test]
+    fn level_takes_flags() {
+        let cpu = |cpu: &str| machine_and_cpu(&ClusterState::default(), String::new(), cpu.to_owned()).1;
+        assert_eq!(cpu("x86-64-v3,+svm"), format!("{},+svm", CPU_LEVELS[1].1));
+        assert_eq!(cpu("host,+vmx"), "host,+vmx");
+        assert_eq!(cpu(CPU_LEVELS[0].1), CPU_LEVELS[0].1);
     }
 
     #[test]
