@@ -49,6 +49,13 @@ const SEND_WINDOW_BYTES: u64 = 16 << 20;
 const ACK_THRESHOLD: u32 = 8;
 /// Maximum delay of an acknowledgement: the resolution of quinn's timers.
 const ACK_DELAY: Duration = Duration::from_millis(1);
+/// A copy's packet counts as lost when this many later ones have arrived, or after this many round trips. With QUIC's 3
+/// and 9/8, a bond that reorders packets would cost nine tenths of the speed. Nobody waits for a single packet of a copy.
+const COPY_REORDERING_PACKETS: u32 = 1024;
+const COPY_REORDERING_ROUND_TRIPS: f32 = 2.0;
+/// Interval at which a connection for copies tries larger datagrams again. Quinn takes a burst of losses for a smaller
+/// MTU, and would keep to 1,200 bytes for a minute.
+const COPY_MTU_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum number of incoming connections that are not accepted yet.
 const INCOMING_MAX: usize = 256;
 
@@ -72,10 +79,6 @@ fn transport(
     mtu.upper_bound(MTU_MAX);
     let streams_max = u32::try_from(streams_max).unwrap_or(u32::MAX);
     let idle_ms = u32::try_from(idle.as_millis()).unwrap_or(u32::MAX);
-    let send_window = match lane {
-        Lane::Copy(_) => SEND_WINDOW_BYTES / u64::from(COPY_CONNECTIONS),
-        Lane::Requests | Lane::GuestIo | Lane::Epochs | Lane::MigrationControl => SEND_WINDOW_BYTES,
-    };
     let mut acks = AckFrequencyConfig::default();
     acks.ack_eliciting_threshold(ACK_THRESHOLD.into()).max_ack_delay(Some(ACK_DELAY));
 
@@ -90,9 +93,17 @@ fn transport(
         .initial_rtt(INITIAL_RTT)
         .stream_receive_window(STREAM_WINDOW_BYTES.into())
         .receive_window(CONNECTION_WINDOW_BYTES.into())
-        .send_window(send_window)
-        .mtu_discovery_config(Some(mtu))
+        .send_window(SEND_WINDOW_BYTES)
+        .mtu_discovery_config(Some(mtu.clone()))
         .congestion_controller_factory(Arc::new(CongestionControllerFactory { endpoint, lane }));
+    if matches!(lane, Lane::Copy(_)) {
+        mtu.interval(COPY_MTU_INTERVAL).black_hole_cooldown(COPY_MTU_INTERVAL);
+        config
+            .send_window(SEND_WINDOW_BYTES / u64::from(COPY_CONNECTIONS))
+            .packet_threshold(COPY_REORDERING_PACKETS)
+            .time_threshold(COPY_REORDERING_ROUND_TRIPS)
+            .mtu_discovery_config(Some(mtu));
+    }
     config
 }
 
