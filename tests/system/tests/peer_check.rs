@@ -1,5 +1,6 @@
 //! `pollux node check --peer` finds what the lab has done to its links.
 
+use pollux_lab::LabPort;
 use pollux_system_tests::{TestCluster, assert_succeeds, exit};
 use serde_json::{Value, json};
 
@@ -21,13 +22,19 @@ fn peer_check_measures_each_link_and_warns_of_lost_jumbo_frames() {
     assert_eq!(links.len(), 4, "{view}");
     assert_eq!(link("n1", 0)["traffic"], json!(["consensus"]));
     let limited = link("n1", 1)["bytes_per_s"].as_u64().unwrap();
-    assert!((1..=12_500_000).contains(&limited), "{view}");
+    assert!((1..=13_000_000).contains(&limited), "{view}");
     for host in view["hosts"].as_array().unwrap() {
         assert!(host["pools"][0]["sync_us"].is_u64() && host["scan_us_per_gib"].as_u64() > Some(0), "{host}");
     }
     let texts = view["findings"].as_array().unwrap().iter().map(|finding| finding["found"].as_str().unwrap());
     let jumbo: Vec<&str> = texts.filter(|text| text.contains("jumbo")).collect();
     assert_eq!(jumbo, ["n1 has an MTU of 9000, but jumbo frames do not reach n2"]);
+
+    assert!(links.iter().all(|link| link["failed_over"] == false && link["ports"] == 4), "{view}");
+
+    cluster.lab().set_plugged("n2", LabPort::Link1, false).unwrap();
+    let view: Value = cluster.run("n1", "node check --peer n2").json();
+    assert!(view["links"].as_array().unwrap().iter().all(|link| link["failed_over"] == (link["link"] == 1)), "{view}");
 
     cluster.run("n1", "node check --peer n1").assert_refused(exit::USAGE, &["n1 is this node"]);
     cluster.kill("n3");

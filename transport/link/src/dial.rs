@@ -82,6 +82,8 @@ pub struct QuicPathStats {
     pub window_bytes: u64,
     /// Size of the largest datagram that the path carries, in bytes.
     pub mtu_bytes: u16,
+    /// The UDP port from which it sends.
+    pub local_port: u16,
 }
 
 /// Identifies an outgoing connection.
@@ -99,6 +101,7 @@ pub(crate) struct PeerConnection {
     pub(crate) quinn: quinn::Connection,
     /// Each holder of the connection has one, and so has each stream of its sessions.
     pub(crate) in_use: ConnectionUse,
+    local_port: u16,
 }
 
 impl PeerConnection {
@@ -351,7 +354,7 @@ async fn open(
     let hello = PeerHandshakeHello { version: shared.version, purpose, cluster, node: shared.identity.node() };
     let answer = hello::send_hello(&connection, hello).await;
     check_handshake(answer, &connection, &destination)?;
-    Ok(PeerConnection { quinn: connection, in_use: ConnectionUse::default() })
+    Ok(PeerConnection { quinn: connection, in_use: ConnectionUse::default(), local_port: from.local.port() })
 }
 
 /// The contents of the other side's certificate, which TLS has verified.
@@ -377,6 +380,7 @@ pub(crate) fn path_stats(shared: &EndpointState, key: ConnectionKey) -> Option<Q
         lost_bytes: stats.path.lost_bytes,
         window_bytes: stats.path.cwnd,
         mtu_bytes: stats.path.current_mtu,
+        local_port: connection.local_port,
     })
 }
 

@@ -229,6 +229,12 @@ impl QuicEndpoint {
         self.shared().links.failed_links()
     }
 
+    /// The bytes sent to a peer so far over another link, because their own had failed or was much slower.
+    #[must_use]
+    pub fn rerouted_bytes(&self, node: NodeId) -> u64 {
+        self.shared().links.rerouted_bytes(node)
+    }
+
     /// The connection that a call or session would use now.
     pub(crate) fn connection_key(&self, node: NodeId, class: TrafficClass) -> dial::ConnectionKey {
         let is_bulk = class == TrafficClass::Bulk;

@@ -26,6 +26,11 @@ pub struct LinkMeasurement {
     pub link: u8,
     /// The traffic that uses it.
     pub traffic: Vec<LinkTraffic>,
+    /// True if the link is down or much slower than another, so that the traffic took that one. The figures are then
+    /// not those of this link.
+    pub failed_over: bool,
+    /// Number of UDP ports from which copies are sent: 4, unless a firewall blocks them or nodes share an address.
+    pub ports: u8,
     /// Throughput of a copy, in bytes per second.
     pub bytes_per_s: u64,
     /// True if the sender's `--bulk-bandwidth` applied to that.

@@ -138,6 +138,11 @@ impl LinkRouter {
         self.table.lock().find(address).map_or(canonical(address), |(_, peer)| peer.addresses.main)
     }
 
+    /// The bytes sent to a peer over another link than their home.
+    pub(crate) fn rerouted_bytes(&self, node: NodeId) -> u64 {
+        self.table.lock().peers.get(&node).map_or(0, |peer| peer.rerouted_bytes)
+    }
+
     /// The links on which a peer does not respond, although it does on another.
     pub(crate) fn failed_links(&self) -> Vec<(NodeId, u8)> {
         let table = self.table.lock();
@@ -249,6 +254,9 @@ impl LinkRouter {
 
         let home = receiver.link;
         let link = peer.health.route(home, None).unwrap_or(0);
+        if link != home {
+            peer.rerouted_bytes += transmit.contents.len() as u64;
+        }
         let may_become_suspect = peer.health.on_sent(link, now);
         if may_become_suspect {
             self.alert.notify_one();

@@ -81,6 +81,8 @@ pub(super) struct PeerRoutes {
     pub(super) health: PathHealth,
     /// Added to the round in each probe, so that nobody off the path can forge an echo.
     pub(super) nonce: u64,
+    /// Bytes that were sent over another link than their home.
+    pub(super) rerouted_bytes: u64,
 }
 
 #[derive(Debug, Default)]
@@ -129,6 +131,7 @@ impl RoutingTable {
                 addresses: addresses.clone(),
                 health: PathHealth::new(),
                 nonce: rand::random(),
+                rerouted_bytes: 0,
             });
             peer.addresses.clone_from(addresses);
             let is_common = |link| {

@@ -26,17 +26,29 @@ impl NodeService {
         check_measurable(me, peer)?;
 
         // One after the other: each would slow the others down.
-        let mut links = self.measure_links(peer.id).await?;
+        let _permit = self.begin_measuring()?;
+        let mut links = self.probe_links(peer.id).await?;
         let no_response = || ApiError::new(ErrorCode::NodeUnreachable, format!("{name} does not respond")).node(name);
         links.extend(self.peers.query(peer.id, ask::MeasureLinks(me)).await.ok_or_else(no_response)??);
-        let own = self.measure_host().await?;
+        let own = self.probe_host().await?;
         let hosts = vec![own, self.peers.query(peer.id, ask::MeasureHost).await.ok_or_else(no_response)??];
         Ok(PeerCheckView { findings: findings::derive(&links, &hosts), links, hosts })
     }
 
-    /// Measures each link on which this node sends to another.
+    /// For the check of another node.
     pub(crate) async fn measure_links(&self, to: NodeId) -> Result<Vec<LinkMeasurement>, ApiError> {
         let _permit = self.begin_measuring()?;
+        self.probe_links(to).await
+    }
+
+    /// For the check of another node.
+    pub(crate) async fn measure_host(&self) -> Result<HostMeasurement, ApiError> {
+        let _permit = self.begin_measuring()?;
+        self.probe_host().await
+    }
+
+    /// Measures each link on which this node sends to another.
+    async fn probe_links(&self, to: NodeId) -> Result<Vec<LinkMeasurement>, ApiError> {
         let state = self.cluster.applied();
         let peer =
             state.nodes.get(&to).ok_or_else(|| ApiError::new(ErrorCode::NodeNotFound, format!("{to} is gone")))?;
@@ -51,16 +63,17 @@ impl NodeService {
                 continue;
             }
             let measured = link_probe::measure(&endpoint, peer, bandwidth).await.map_err(|error| {
-                let message = format!("cannot measure link {number} to {}: {}", peer.name, error_chain(&error));
-                ApiError::new(ErrorCode::NodeUnreachable, message).node(&peer.name)
+                tracing::info!(peer = peer.name, link = number, error = error_chain(&error), "cannot measure a link");
+                let message =
+                    format!("{} does not answer {} on link {number}", peer.name, self.cluster.identity.name());
+                ApiError::new(ErrorCode::NodeUnreachable, message).node(&peer.name).hint("see `pollux cluster status`")
             })?;
             links.push(LinkMeasurement { traffic: vec![traffic], ..measured });
         }
         Ok(links)
     }
 
-    pub(crate) async fn measure_host(&self) -> Result<HostMeasurement, ApiError> {
-        let _permit = self.begin_measuring()?;
+    async fn probe_host(&self) -> Result<HostMeasurement, ApiError> {
         let storage = self.volumes.local.require_volumes()?;
         let state = self.cluster.applied();
         let mut pools = Vec::new();

@@ -14,10 +14,17 @@ use crate::{
 pub(super) async fn run(context: &CliContext, peer: &str) -> Result<(), CliError> {
     let client = &context.client;
     suggest::or_similar_node(client, peer, client.node(peer).await).await?;
-    if context.format == OutputFormat::Table {
-        note(&format!("measuring; this fills each link to {peer} for 2 s in each direction"));
-    }
-    let view = client.check_peer(peer).await?;
+    let mut checking = std::pin::pin!(client.check_peer(peer));
+    // A refusal comes at once, and needs no such note.
+    let view = match tokio::time::timeout(Duration::from_millis(500), &mut checking).await {
+        Ok(checked) => checked?,
+        Err(_) => {
+            if context.format == OutputFormat::Table {
+                note(&format!("measuring; this fills each link to {peer} for 2 s in each direction"));
+            }
+            checking.await?
+        }
+    };
     show(context.format, &view, text)?;
 
     let impossible = view.findings.iter().filter(|finding| finding.state == CheckState::Missing);
@@ -34,10 +41,16 @@ fn ms(us: u64) -> String {
 
 fn link_row(link: &LinkMeasurement) -> [String; 7] {
     let traffic: Vec<String> = link.traffic.iter().map(|traffic| format!("{traffic:?}").to_lowercase()).collect();
+    let direction = format!("{} to {}", link.from, link.to);
+    if link.failed_over {
+        let none = || "-".to_owned();
+        return [link.link.to_string(), direction, "NOT USED".to_owned(), none(), none(), none(), traffic.join(", ")];
+    }
+
     let limit = if link.bandwidth_limited { " (--bulk-bandwidth)" } else { "" };
     [
         link.link.to_string(),
-        format!("{} to {}", link.from, link.to),
+        direction,
         format!("{} Mbit/s{limit}", link.bytes_per_s / 125_000),
         format!("{} (max {})", ms(link.round_trip_us), ms(link.round_trip_max_us)),
         link.mtu.map_or_else(|| "-".to_owned(), |mtu| mtu.to_string()),

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pollux_api::{CheckState, CheckView, HostMeasurement, LinkMeasurement, LinkTraffic, SyncMeasurement};
+use pollux_link::COPY_CONNECTIONS;
 use pollux_raft::RaftTiming;
 use pollux_replication::{
     ROUND_TRIP_MS_MAX,
@@ -44,8 +45,12 @@ impl Path {
         }
     }
 
-    fn seconds_for(&self, gib: u32) -> u64 {
-        (u64::from(gib) << 30).div_ceil(self.bytes_per_s)
+    fn time_for(&self, gib: u32) -> String {
+        match (u64::from(gib) << 30).div_ceil(self.bytes_per_s) {
+            seconds @ ..120 => format!("{seconds} s"),
+            seconds @ ..7200 => format!("{} min", seconds.div_ceil(60)),
+            seconds => format!("{} hours", seconds.div_ceil(3600)),
+        }
     }
 }
 
@@ -79,9 +84,9 @@ fn migration(path: &Path, hosts: &[HostMeasurement]) -> CheckView {
     let commit = path.round_trip * 2 + slowest_sync(hosts.iter().map(|host| &host.log)).unwrap_or_default();
     let pause = Duration::from_millis(SWITCHOVER_OVERHEAD_MS) + scan * 2 + commit;
     let found = format!(
-        "a guest that uses {EXAMPLE_GIB} GiB takes about {} s, or less if its memory compresses, and pauses for at least \
-         {} ms; one that writes more than {} MB/s is throttled",
-        path.seconds_for(EXAMPLE_GIB),
+        "a guest that uses {EXAMPLE_GIB} GiB takes about {}, or less if its memory compresses, and pauses for at least \
+         {} ms; one that writes more than {} MB/s needs --allow-throttle",
+        path.time_for(EXAMPLE_GIB),
         pause.as_millis(),
         path.bytes_per_s / 1_000_000
     );
@@ -110,14 +115,15 @@ fn lockstep(path: &Path, hosts: &[HostMeasurement]) -> CheckView {
     CheckView::new("lockstep", CheckState::Ok, found, "")
 }
 
-/// `None` without pools.
+/// `None` unless both hosts have a working pool.
 fn volumes(path: &Path, hosts: &[HostMeasurement]) -> Option<CheckView> {
-    let sync = slowest_sync(hosts.iter().flat_map(|host| &host.pools))?;
+    let syncs: Option<Vec<Duration>> = hosts.iter().map(|host| slowest_sync(host.pools.iter())).collect();
+    let sync = syncs?.into_iter().max()?;
     let found = format!(
-        "a mirrored write takes at least {}, and a flush on the slowest pool {}; the link rebuilds 1 TiB in {} min",
+        "a mirrored write takes at least {}, and a flush on the slowest pool {}; the link rebuilds 1 TiB in {}",
         ms(path.round_trip),
         ms(path.round_trip + sync),
-        path.seconds_for(1024).div_ceil(60)
+        path.time_for(1024)
     );
     Some(CheckView::new("volumes", CheckState::Ok, found, ""))
 }
@@ -125,13 +131,26 @@ fn volumes(path: &Path, hosts: &[HostMeasurement]) -> Option<CheckView> {
 fn link_warnings(link: &LinkMeasurement) -> Vec<CheckView> {
     let LinkMeasurement { from, to, link: number, datagram_bytes, .. } = link;
     let warning = |found: String, todo| CheckView::new(&format!("link {number}"), CheckState::Optional, found, todo);
+    if link.failed_over {
+        let found = format!("from {from} to {to} it is down, or much slower than another link, which took its traffic");
+        return vec![warning(found, "check its cables, switches and addresses")];
+    }
+
     let mut warnings = Vec::new();
+    if link.ports < COPY_CONNECTIONS {
+        let found = format!(
+            "{from} sends copies from {} of {COPY_CONNECTIONS} UDP ports, so a bond cannot spread them",
+            link.ports
+        );
+        warnings.push(warning(found, "let the firewalls pass any source port (docs/start.md, \"Firewall ports\")"));
+    }
     if let Some(mtu) = link.mtu.filter(|mtu| *mtu > STANDARD_MTU && *datagram_bytes <= STANDARD_DATAGRAM_BYTES) {
         let found = format!("{from} has an MTU of {mtu}, but jumbo frames do not reach {to}");
         warnings.push(warning(found, "set the same MTU on both hosts, and on every switch between them"));
     }
     if link.lost_permille > LOST_PERMILLE_MAX {
-        let found = format!("{} % of the packets from {from} to {to} were lost", link.lost_permille / 10);
+        let found =
+            format!("{} % of the packets from {from} to {to} were lost, or overtaken by far", link.lost_permille / 10);
         warnings.push(warning(found, "look for errors and drops in `ip -s link` and on the switches"));
     }
     warnings
@@ -143,7 +162,12 @@ fn disk_warnings(host: &HostMeasurement) -> Vec<CheckView> {
     let mut warnings = Vec::new();
     for (what, disk) in [(log.clone(), &host.log)].into_iter().chain(pools) {
         if let Some(error) = &disk.error {
-            warnings.push(CheckView::new(&what, CheckState::Optional, format!("not measured: {error}"), ""));
+            warnings.push(CheckView::new(
+                &what,
+                CheckState::Optional,
+                format!("not measured: {error}"),
+                "see `pollux cluster status`",
+            ));
         } else if disk.in_memory {
             let found = "it is in memory, and is lost with the power".to_owned();
             warnings.push(CheckView::new(&what, CheckState::Optional, found, "put it on a disk"));
@@ -176,6 +200,8 @@ mod tests {
             link: 0,
             traffic: vec![LinkTraffic::Storage, LinkTraffic::Migration, LinkTraffic::Lockstep],
             bytes_per_s: 1 << 30,
+            failed_over: false,
+            ports: 4,
             bandwidth_limited: false,
             lost_permille: 1,
             round_trip_us: 200,
@@ -212,6 +238,8 @@ mod tests {
         assert_eq!(complaints(LinkMeasurement { datagram_bytes: 1_452, ..link() }, host()), warning);
         assert_eq!(complaints(LinkMeasurement { datagram_bytes: 1_452, mtu: Some(1_500), ..link() }, host()), []);
         assert_eq!(complaints(LinkMeasurement { lost_permille: 50, ..link() }, host()), warning);
+        assert_eq!(complaints(LinkMeasurement { ports: 1, ..link() }, host()), warning);
+        assert_eq!(complaints(LinkMeasurement { failed_over: true, ..link() }, host()), warning);
         let distant = LinkMeasurement { round_trip_us: 160_000, ..link() };
         assert_eq!(complaints(distant, host()), [("lockstep".to_owned(), CheckState::Missing)]);
     }

@@ -1,6 +1,7 @@
 //! Measures a link over the connections that real traffic uses, and serves a peer that does so.
 
 use std::{
+    collections::BTreeSet,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     time::Duration,
 };
@@ -23,11 +24,11 @@ const ROUND_TRIPS_MAX: usize = 100;
 const ECHO_TIME: Duration = Duration::from_secs(1);
 /// The time between them, in which the CPUs fall idle as they do between a guest's requests.
 const ECHO_INTERVAL: Duration = Duration::from_millis(2);
-/// Data is sent for this long. A slow link takes longer to deliver it.
+/// The peer counts the data that arrives in this time.
 const SEND_TIME: Duration = Duration::from_secs(2);
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time for one link. At 10 Mbit/s, the connections' windows take most of it to drain.
-const LINK_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time for one link.
+const LINK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Below that of real copies.
 const PRIORITY: i32 = -20;
 
@@ -40,7 +41,7 @@ pub(super) enum LinkProbeError {
     Open(#[from] PeerSessionOpenError),
     #[error(transparent)]
     Stream(#[from] PeerLinkStreamError),
-    #[error("it did not finish within {} s: the link is busy, or slower than 10 Mbit/s", LINK_TIMEOUT.as_secs())]
+    #[error("it did not finish within {} s", LINK_TIMEOUT.as_secs())]
     Timeout,
 }
 
@@ -58,6 +59,7 @@ pub(super) async fn measure(
             .collect()
     };
     let before = copy_paths();
+    let rerouted_before = endpoint.rerouted_bytes(peer.id);
     let measuring = async { Ok((round_trips(endpoint, &to).await?, throughput(endpoint, &to, bandwidth).await?)) };
     let (round_trips, bytes_per_s) = timeout(LINK_TIMEOUT, measuring).await.unwrap_or(Err(LinkProbeError::Timeout))?;
     let after = copy_paths();
@@ -66,12 +68,16 @@ pub(super) async fn measure(
         after.iter().map(count).sum::<u64>().saturating_sub(before.iter().map(count).sum())
     };
     let lost_permille = (increase(|path| path.lost_packets) * 1000).checked_div(increase(|path| path.sent_packets));
+    let ports: BTreeSet<u16> = after.iter().map(|path| path.local_port).collect();
     let as_micros = |time: Option<&Duration>| time.copied().map_or(0, micros).into();
     Ok(LinkMeasurement {
         from: endpoint.identity().name().to_owned(),
         to: peer.name.clone(),
         link,
         traffic: Vec::new(),
+        failed_over: endpoint.rerouted_bytes(peer.id).saturating_sub(rerouted_before) * 4
+            > increase(|path| path.sent_bytes),
+        ports: u8::try_from(ports.len()).unwrap_or(u8::MAX),
         bytes_per_s,
         bandwidth_limited: bandwidth.is_limited(),
         lost_permille: lost_permille.unwrap_or(0),
@@ -107,23 +113,29 @@ async fn throughput(
     let open =
         async |stream| endpoint.for_copy(stream).open(to, LINK_DISCARD, Bytes::new(), PRIORITY, OPEN_TIMEOUT).await;
     let streams = try_join_all((0..COPY_CONNECTIONS).map(open)).await?;
-    let began = Instant::now();
-    let sent = try_join_all(streams.into_iter().map(|(send, recv)| flood(send, recv, bandwidth))).await?;
-    Ok(sent.iter().sum::<u64>() * 1_000_000 / u64::from(micros(began.elapsed())).max(1))
+    let rates = try_join_all(streams.into_iter().map(|(send, recv)| flood(send, recv, bandwidth))).await?;
+    Ok(rates.into_iter().fold(0, u64::saturating_add))
 }
 
-/// Sends for a while, and returns the number of bytes once the peer has them all.
+/// Sends until the peer tells how many bytes per second arrive. Whatever is still on its way then is dropped.
 async fn flood(mut send: SendStream, mut recv: RecvStream, bandwidth: &BandwidthBudget) -> Result<u64, LinkProbeError> {
-    let began = Instant::now();
-    let mut bytes = 0;
-    while began.elapsed() < SEND_TIME {
-        bandwidth.acquire(CHUNK.len() as u64).await;
-        send.send(Bytes::from_static(&CHUNK)).await?;
-        bytes += CHUNK.len() as u64;
+    let sending = async {
+        loop {
+            // Keeps the link's queue short: a full one would drop packets, and delay guests.
+            send.note_guest_traffic();
+            bandwidth.acquire(CHUNK.len() as u64).await;
+            // The peer stops the stream when it has counted, and any other failure ends its reply as well.
+            if send.send(Bytes::from_static(&CHUNK)).await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+    };
+    let mut rate = [0; 8];
+    tokio::select! {
+        replied = recv.read_exact(&mut rate) => replied?,
+        () = sending => {}
     }
-    send.finish()?;
-    recv.read_exact(&mut [0]).await?;
-    Ok(bytes)
+    Ok(u64::from_le_bytes(rate))
 }
 
 /// Asks the kernel, and sends nothing.
@@ -143,15 +155,20 @@ pub(crate) async fn serve_echo(mut send: SendStream, mut recv: RecvStream) {
     let _ = timeout(LINK_TIMEOUT, tokio::io::copy(&mut recv, &mut send)).await;
 }
 
-/// Drops what it receives, and confirms the end. The peer reports any failure.
+/// Drops what it receives for a while, and replies with its rate. The peer reports any failure.
 pub(crate) async fn serve_discard(mut send: SendStream, mut recv: RecvStream) {
+    let mut bytes = 0;
+    let began = Instant::now();
     let discarding = async {
-        while recv.read_chunk(CHUNK.len()).await?.is_some() {
+        while let Ok(Some(chunk)) = recv.read_chunk(CHUNK.len()).await {
+            bytes += chunk.len() as u64;
             // A stream that always has data would keep the thread.
             tokio::task::coop::consume_budget().await;
         }
-        send.write_all(&[0]).await?;
-        send.finish()
     };
-    let _ = timeout(LINK_TIMEOUT, discarding).await;
+    let _ = timeout(SEND_TIME, discarding).await;
+
+    let bytes_per_s = bytes * 1_000_000 / u64::from(micros(began.elapsed())).max(1);
+    let _ = timeout(LINK_TIMEOUT, send.write_all(&bytes_per_s.to_le_bytes())).await;
+    let _ = send.finish();
 }
