@@ -218,8 +218,13 @@ fn kvm_guest_keeps_to_one_numa_node() {
     on_numa_host(|| {
         let cluster = TestCluster::start(2);
         let on_node = |node: u8| (BTreeSet::from([node.to_string()]), format!("prefer:{node}"));
-        let _: Value = cluster.run("n1", "vm create first --memory 64M --node n1 --wait").json();
-        let _: Value = cluster.run("n1", "vm create web --memory 64M --node n1 --wait").json();
+        cluster.add_pools();
+        // These guests boot nothing.
+        for name in ["first", "web"] {
+            cluster.create_volume(name, "1M", &["n1", "n2"]);
+            let _: Value =
+                cluster.run("n1", &format!("vm create {name} --memory 64M --node n1 --volume {name} --wait")).json();
+        }
         let _ = cluster.run("n1", "vm stop first --force").code(exit::OK);
         let placed = numa_placement(&cluster, "n1");
         assert!([on_node(0), on_node(1)].contains(&placed), "{placed:?}");
