@@ -89,7 +89,7 @@ pub use chaos::{
 pub use cluster::{ClusterView, JoinTokenRequest, JoinTokenView};
 pub use cluster_problem::{Problem, ProblemCode, Subjects};
 pub use cluster_shutdown::ClusterShutdownView;
-pub use cpu_levels::{CPU_LEVELS, is_of_cpu_level};
+pub use cpu_levels::{CPU_LEVELS, is_of_cpu_level, split_cpu_flags, without_cpu_flags};
 pub use error::{ApiError, ErrorCode, ErrorKind};
 pub use event::{EventView, EventsView};
 pub use failover::{FailoverView, LastFailoversView};

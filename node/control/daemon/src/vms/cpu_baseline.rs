@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use pollux_api::CPU_LEVELS;
+use pollux_api::{CPU_LEVELS, split_cpu_flags, without_cpu_flags};
 use pollux_state::{
     ClusterState,
     feature_level::{HARDWARE_VERSIONS_SINCE, LARGE_GUESTS_SINCE, LONG_CPUS_SINCE},
@@ -28,7 +28,7 @@ const GRAPHICAL: &str = "graphical";
 /// and either may be followed by flags.
 pub(crate) fn machine_and_cpu(state: &ClusterState, machine: String, cpu: String) -> (String, String) {
     let hosts = || state.nodes.values().map(|node| &node.capabilities);
-    let (model, own_flags) = cpu.split_at(cpu.find(',').unwrap_or(cpu.len()));
+    let (model, own_flags) = split_cpu_flags(&cpu);
     let is_default = model.is_empty() || model.eq_ignore_ascii_case(GRAPHICAL);
     let (machine, mut chosen) = choose(hosts(), machine, model.to_owned());
     // A level may also be written out.
@@ -51,7 +51,7 @@ pub(crate) fn machine_and_cpu(state: &ClusterState, machine: String, cpu: String
     if state.level >= LARGE_GUESTS_SINCE && is_default {
         common += &common_flags(hosts(), HostCapabilities::cpu_features);
     }
-    (machine, chosen + own_flags + &common)
+    (machine, without_cpu_flags(&chosen, own_flags) + own_flags + &without_cpu_flags(&common, own_flags))
 }
 
 fn newest_common_model<'a>(hosts: impl Iterator<Item = &'a HostCapabilities>) -> Option<&'a str> {
@@ -190,6 +190,7 @@ mod tests {
     fn level_takes_flags() {
         let cpu = |cpu: &str| machine_and_cpu(&ClusterState::default(), String::new(), cpu.to_owned()).1;
         assert_eq!(cpu("x86-64-v3,+svm"), format!("{},+svm", CPU_LEVELS[1].1));
+        assert_eq!(cpu("x86-64-v2,aes=off"), "qemu64,+pclmulqdq,+popcnt,+sse4.1,+sse4.2,+ssse3,aes=off");
         assert_eq!(cpu("host,+vmx"), "host,+vmx");
         assert_eq!(cpu(CPU_LEVELS[0].1), CPU_LEVELS[0].1);
     }
