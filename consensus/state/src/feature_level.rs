@@ -152,6 +152,8 @@ pub const CRASH_RESCUE_SINCE: u32 = 8;
 pub const MEMORY_BUDGETS_SINCE: u32 = 8;
 /// Daemons answer the UDP ports from which their peers send copies over any link.
 pub const COPY_PORTS_SINCE: u32 = 8;
+/// Daemons take part in the measurements of `node check --peer`.
+pub const PEER_CHECK_SINCE: u32 = 8;
 
 impl Command {
     /// The cluster level that this entry needs: the first at which every daemon understands it. The entry is refused

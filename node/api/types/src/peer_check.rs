@@ -11,7 +11,7 @@ pub struct PeerCheckView {
     pub links: Vec<LinkMeasurement>,
     /// The node that served the request, and its peer.
     pub hosts: Vec<HostMeasurement>,
-    /// What to expect. `optional` is a warning, and `missing` rules a feature out.
+    /// The conclusions. `optional` is a warning, and `missing` rules a feature out.
     pub findings: Vec<CheckView>,
 }
 

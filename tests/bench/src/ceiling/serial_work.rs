@@ -78,7 +78,7 @@ pub(super) fn rank(samples: &[StackSample], connections: u32) -> Vec<SerialWork>
     ranked
 }
 
-/// What a sample occupies: its thread or task, and a lock if it holds one.
+/// The resources that a sample occupies: its thread or task, and a lock if it holds one.
 fn resources(sample: &StackSample, is_on_worker: bool) -> Vec<SerialResource> {
     let is_in = |functions| sample.frame(functions).is_some();
     let thread = SerialResource::Thread { thread: sample.thread, name: sample.thread_name.clone() };

@@ -6,7 +6,7 @@ mod host_probe;
 mod link_probe;
 
 use pollux_api::{ApiError, ErrorCode, HostMeasurement, LinkMeasurement, PeerCheckView};
-use pollux_state::{feature_level::COPY_PORTS_SINCE, id::NodeId, node::Node};
+use pollux_state::{feature_level::PEER_CHECK_SINCE, id::NodeId, node::Node};
 use pollux_wire::rpc_error_codes::error_chain;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -109,7 +109,7 @@ fn check_measurable(me: NodeId, peer: &Node) -> Result<(), ApiError> {
     } else if peer.witness {
         ApiError::new(ErrorCode::NodeIsWitness, format!("{name} is a witness, which has no VMs or volumes"))
             .hint("run `pollux node check --witness` there")
-    } else if peer.capabilities.level() < COPY_PORTS_SINCE {
+    } else if peer.capabilities.level() < PEER_CHECK_SINCE {
         let version = &peer.capabilities.version;
         ApiError::new(ErrorCode::UpgradeRequired, format!("{name} runs Pollux {version}, which cannot be measured"))
             .hint("upgrade it first")
