@@ -229,10 +229,10 @@ impl QuicEndpoint {
         self.shared().links.failed_links()
     }
 
-    /// The bytes sent to a peer so far over another link, because their own had failed or was much slower.
+    /// The bytes sent to a peer so far over other links, because `link` had failed or was much slower.
     #[must_use]
-    pub fn rerouted_bytes(&self, node: NodeId) -> u64 {
-        self.shared().links.rerouted_bytes(node)
+    pub fn rerouted_bytes(&self, node: NodeId, link: u8) -> u64 {
+        self.shared().links.rerouted_bytes(node, link)
     }
 
     /// The connection that a call or session would use now.

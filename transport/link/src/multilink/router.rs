@@ -138,9 +138,14 @@ impl LinkRouter {
         self.table.lock().find(address).map_or(canonical(address), |(_, peer)| peer.addresses.main)
     }
 
-    /// The bytes sent to a peer over another link than their home.
-    pub(crate) fn rerouted_bytes(&self, node: NodeId) -> u64 {
-        self.table.lock().peers.get(&node).map_or(0, |peer| peer.rerouted_bytes)
+    /// The bytes sent to a peer over other links instead of `home`.
+    pub(crate) fn rerouted_bytes(&self, node: NodeId, home: u8) -> u64 {
+        self.table
+            .lock()
+            .peers
+            .get(&node)
+            .and_then(|peer| peer.rerouted_bytes.get(usize::from(home)).copied())
+            .unwrap_or(0)
     }
 
     /// The links on which a peer does not respond, although it does on another.
@@ -255,7 +260,7 @@ impl LinkRouter {
         let home = receiver.link;
         let link = peer.health.route(home, None).unwrap_or(0);
         if link != home {
-            peer.rerouted_bytes += transmit.contents.len() as u64;
+            peer.rerouted_bytes[usize::from(home)] += transmit.contents.len() as u64;
         }
         let may_become_suspect = peer.health.on_sent(link, now);
         if may_become_suspect {

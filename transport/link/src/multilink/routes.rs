@@ -81,8 +81,8 @@ pub(super) struct PeerRoutes {
     pub(super) health: PathHealth,
     /// Added to the round in each probe, so that nobody off the path can forge an echo.
     pub(super) nonce: u64,
-    /// Bytes that were sent over another link than their home.
-    pub(super) rerouted_bytes: u64,
+    /// Bytes that were sent over another link than their home, by home.
+    pub(super) rerouted_bytes: [u64; LINKS_MAX as usize],
 }
 
 #[derive(Debug, Default)]
@@ -131,7 +131,7 @@ impl RoutingTable {
                 addresses: addresses.clone(),
                 health: PathHealth::new(),
                 nonce: rand::random(),
-                rerouted_bytes: 0,
+                rerouted_bytes: [0; LINKS_MAX as usize],
             });
             peer.addresses.clone_from(addresses);
             let is_common = |link| {

@@ -59,7 +59,7 @@ pub(super) async fn measure(
             .collect()
     };
     let before = copy_paths();
-    let rerouted_before = endpoint.rerouted_bytes(peer.id);
+    let rerouted_before = endpoint.rerouted_bytes(peer.id, link);
     let measuring = async { Ok((round_trips(endpoint, &to).await?, throughput(endpoint, &to, bandwidth).await?)) };
     let (round_trips, bytes_per_s) = timeout(LINK_TIMEOUT, measuring).await.unwrap_or(Err(LinkProbeError::Timeout))?;
     let after = copy_paths();
@@ -75,7 +75,7 @@ pub(super) async fn measure(
         to: peer.name.clone(),
         link,
         traffic: Vec::new(),
-        failed_over: endpoint.rerouted_bytes(peer.id).saturating_sub(rerouted_before) * 4
+        failed_over: endpoint.rerouted_bytes(peer.id, link).saturating_sub(rerouted_before) * 4
             > increase(|path| path.sent_bytes),
         ports: u8::try_from(ports.len()).unwrap_or(u8::MAX),
         bytes_per_s,
