@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::try_join_all;
 use pollux_wire::{
     limits::{self, SESSION_HEADER_BYTES_MAX},
     rpc_headers::{RpcRequestHeader, RpcStreamKind},
@@ -15,6 +16,7 @@ use crate::{
     endpoint::QuicEndpoint,
     error::PeerSessionOpenError,
     framing::{self, RpcResponse, RpcResponseReadError},
+    lane::COPY_CONNECTIONS,
     service_trait::TrafficClass,
     stream::{self, PeerLinkStreamError, RecvStream, SendStream},
 };
@@ -70,6 +72,42 @@ impl QuicEndpoint {
             }
         }
         Err(PeerSessionOpenError::Lost { node, kind, source: lost })
+    }
+
+    /// Like [`Self::open`], but tries once more if the connection is lost, as that to a restarted daemon is at its
+    /// first use. The peer may see both requests.
+    ///
+    /// # Errors
+    /// If the peer cannot be reached in time or refuses.
+    pub async fn open_with_retry(
+        &self,
+        to: &PeerAddress,
+        kind: u16,
+        header: Bytes,
+        priority: i32,
+        deadline: Duration,
+    ) -> Result<(SendStream, RecvStream), PeerSessionOpenError> {
+        match self.open(to, kind, header.clone(), priority, deadline).await {
+            Err(PeerSessionOpenError::Lost { .. }) => self.open(to, kind, header, priority, deadline).await,
+            opened => opened,
+        }
+    }
+
+    /// Opens the same session on each of the [`COPY_CONNECTIONS`], like [`Self::open_with_retry`].
+    ///
+    /// # Errors
+    /// If any of them cannot be opened.
+    pub async fn open_copy_streams(
+        &self,
+        to: &PeerAddress,
+        kind: u16,
+        header: Bytes,
+        priority: i32,
+        deadline: Duration,
+    ) -> Result<Vec<(SendStream, RecvStream)>, PeerSessionOpenError> {
+        let open =
+            async |stream| self.for_copy(stream).open_with_retry(to, kind, header.clone(), priority, deadline).await;
+        try_join_all((0..COPY_CONNECTIONS).map(open)).await
     }
 }
 

@@ -273,6 +273,12 @@ impl QuicEndpoint {
         dial::path_stats(self.shared(), self.connection_key(node, class))
     }
 
+    /// Statistics of the open connections for copies to a peer.
+    #[must_use]
+    pub fn copy_path_stats(&self, node: NodeId) -> Vec<QuicPathStats> {
+        (0..COPY_CONNECTIONS).filter_map(|stream| self.for_copy(stream).path_stats(node, TrafficClass::Bulk)).collect()
+    }
+
     /// True if this node has any open connection of this class to a peer.
     #[must_use]
     pub fn is_connected(&self, node: NodeId, class: TrafficClass) -> bool {

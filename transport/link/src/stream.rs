@@ -184,8 +184,9 @@ impl SendStream {
         let _ = self.inner.reset(code.into());
     }
 
-    /// Says that a guest waits for this session. For some seconds, this node's copies then keep the link's queue short.
-    pub fn note_guest_traffic(&self) {
+    /// Makes this node's copies keep the link's queue short for some seconds, as a guest that waits for this session
+    /// needs.
+    pub fn keep_link_queue_short(&self) {
         if let Some(congestion) = &self.congestion {
             congestion.note_guest_traffic();
         }

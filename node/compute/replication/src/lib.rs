@@ -34,7 +34,7 @@ mod standby_receiver;
 
 use std::{sync::Arc, time::Duration};
 
-use pollux_link::{BandwidthBudget, COPY_CONNECTIONS, PeerAddress, QuicEndpoint, TrafficClass};
+use pollux_link::{BandwidthBudget, PeerAddress, QuicEndpoint, TrafficClass};
 use pollux_vm::Millis;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument;
@@ -80,8 +80,7 @@ impl ReplicationServices {
 
     /// Bytes sent to a node over the connections for copies.
     fn copied_bytes(&self, to: &PeerAddress) -> u64 {
-        let path = |stream| self.endpoint.for_copy(stream).path_stats(to.node, TrafficClass::Bulk);
-        (0..COPY_CONNECTIONS).filter_map(path).map(|path| path.sent_bytes).sum()
+        self.endpoint.copy_path_stats(to.node).iter().map(|path| path.sent_bytes).sum()
     }
 
     /// The mean time of the last round trips over the connection of control streams and epochs.

@@ -7,8 +7,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use bytes::Bytes;
-use pollux_link::{COPY_CONNECTIONS, PeerAddress, RecvStream, SendStream};
+use pollux_link::{PeerAddress, RecvStream, SendStream};
 use pollux_memory::PageSet;
 use pollux_state::{
     id::{Generation, OpId, Owner, VmId},
@@ -199,12 +198,10 @@ async fn send(
     };
 
     let header = cbor_record::encode(&BandwidthProbeHeader { pages: populated.pages() }, EncodedSizeLimit::Control)?;
-    let header = Bytes::from(header);
+    let opened = services.endpoint.open_copy_streams(to, VM_PROBE, header.into(), PRIORITY, OPEN_TIMEOUT).await;
     let mut streams = Vec::new();
     let mut replies = Vec::new();
-    for stream in 0..COPY_CONNECTIONS {
-        let open = services.endpoint.for_copy(stream).open(to, VM_PROBE, header.clone(), PRIORITY, OPEN_TIMEOUT).await;
-        let (send, recv) = open.map_err(ReplicationError::TargetUnreachable)?;
+    for (send, recv) in opened.map_err(ReplicationError::TargetUnreachable)? {
         streams.push(Arc::new(Mutex::new(PageStream::new(send, &session))));
         replies.push(recv);
     }

@@ -11,10 +11,9 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use futures::future::try_join_all;
 use parking_lot::Mutex as SyncMutex;
-use pollux_link::{COPY_CONNECTIONS, PeerAddress, PeerSessionOpenError, QuicEndpoint, RecvStream, SendStream};
+use pollux_link::{COPY_CONNECTIONS, PeerAddress, RecvStream, SendStream};
 use pollux_vm::{
     VmEvent,
     migration_messages::{ControlStreamHeader, MessageToTarget, PageStreamHeader},
@@ -74,20 +73,6 @@ pub(crate) struct ReplicationStreams {
     earlier_frames: AtomicU64,
 }
 
-/// Opens one stream. The first attempt may hit the old connection of a daemon that has restarted.
-async fn open_stream(
-    endpoint: &QuicEndpoint,
-    to: &PeerAddress,
-    kind: u16,
-    header: Bytes,
-    priority: i32,
-) -> Result<(SendStream, RecvStream), PeerSessionOpenError> {
-    match endpoint.open(to, kind, header.clone(), priority, OPEN_TIMEOUT).await {
-        Err(PeerSessionOpenError::Lost { .. }) => endpoint.open(to, kind, header, priority, OPEN_TIMEOUT).await,
-        opened => opened,
-    }
-}
-
 async fn open_page_streams(
     services: &ReplicationServices,
     to: &PeerAddress,
@@ -104,7 +89,7 @@ async fn open_page_streams(
             PageTraffic::Copy => services.endpoint.for_copy(stream),
             PageTraffic::Epochs => services.endpoint.clone(),
         };
-        let (send, _) = open_stream(&endpoint, to, VM_PAGES, header.into(), PAGES_PRIORITY).await?;
+        let (send, _) = endpoint.open_with_retry(to, VM_PAGES, header.into(), PAGES_PRIORITY, OPEN_TIMEOUT).await?;
         Ok(Arc::new(Mutex::new(PageStream::new(send, session))))
     };
     Ok(try_join_all((0..COPY_CONNECTIONS).map(open)).await?.into())
@@ -120,7 +105,7 @@ impl ReplicationStreams {
     ) -> Result<(Self, RecvStream)> {
         let header = cbor_record::encode(session, EncodedSizeLimit::Control)?;
         let (control, replies) =
-            open_stream(&services.endpoint, to, VM_CONTROL, header.into(), CONTROL_PRIORITY).await?;
+            services.endpoint.open_with_retry(to, VM_CONTROL, header.into(), CONTROL_PRIORITY, OPEN_TIMEOUT).await?;
         let pages = SyncMutex::new(open_page_streams(services, to, session, traffic).await?);
         Ok((Self { control: Mutex::new(control), pages, earlier_frames: AtomicU64::new(0) }, replies))
     }

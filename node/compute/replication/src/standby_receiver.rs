@@ -498,7 +498,7 @@ impl ReplicationSinkSession {
             MessageToTarget::TrialLoad { frames, .. } => self.run_first_trial(send, frames, state).await?,
             MessageToTarget::Epoch { epoch, frames, is_state_delta, checksums, clock, .. } => {
                 let arrived = Instant::now();
-                send.note_guest_traffic();
+                send.keep_link_queue_short();
                 // The sender may die in the middle.
                 self.with_heartbeat_timeout(true, contact, self.wait_for_frames(frames)).await?;
                 if let Ok(standby) = self.standby() {

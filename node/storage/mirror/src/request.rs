@@ -116,6 +116,14 @@ pub enum ReplicaOp {
     Epoch(Option<EpochBoundary>),
 }
 
+impl ReplicaOp {
+    /// True for the operations that carry a guest's data.
+    #[must_use]
+    pub const fn is_read_or_write(&self) -> bool {
+        matches!(self, Self::Read | Self::Modify { .. })
+    }
+}
+
 /// The result of a guest request.
 pub type RequestResult = Result<(), ReplicaOpError>;
 

@@ -1,7 +1,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use pollux_link::{CONSENSUS_IDLE, PeerMembershipRole, QuicEndpointOptions, TrafficClass};
+use pollux_link::{CONSENSUS_IDLE, COPY_CONNECTIONS, PeerMembershipRole, QuicEndpointOptions, TrafficClass};
 
 use crate::harness::*;
 
@@ -48,5 +48,26 @@ fn a_peer_that_crashed_and_came_back_is_reached_before_the_idle_timeout() {
     println!("reached again after {:?}", begun.elapsed());
     assert!(begun.elapsed() < CONSENSUS_IDLE / 2, "the restarted node resets its old connections");
     assert_eq!(again.endpoint.counters().garbage, 0, "packets of an earlier incarnation are not garbage");
+    here.block_on(async { tokio::join!(a.endpoint.close(), again.endpoint.close()) });
+}
+
+#[test]
+fn copy_streams_open_at_once_after_the_peer_has_crashed() {
+    let runtime = || tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let here = runtime();
+    let there = runtime();
+    let authority = authority(1);
+    let a = here.block_on(async { start(&authority, 1, PeerMembershipRole::Member) });
+    let b = there.block_on(async { start(&authority, 2, PeerMembershipRole::Member) });
+    let to = b.peer_address();
+    let identity = b.endpoint.identity().clone();
+    let open_copies = || here.block_on(a.endpoint.open_copy_streams(&to, MIRROR, Bytes::new(), 0, TIMEOUT));
+    let _before = open_copies().unwrap();
+
+    there.shutdown_timeout(Duration::from_secs(1));
+    drop(b);
+    let again = here.block_on(async { start_with(QuicEndpointOptions::new(to.address, identity)) });
+
+    assert_eq!(open_copies().unwrap().len(), usize::from(COPY_CONNECTIONS));
     here.block_on(async { tokio::join!(a.endpoint.close(), again.endpoint.close()) });
 }

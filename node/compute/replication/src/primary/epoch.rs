@@ -415,7 +415,7 @@ impl PrimarySession {
         let packed_bytes = packed.len() as u64;
         let sending = async {
             let mut control = connection.control.lock().await;
-            control.note_guest_traffic();
+            control.keep_link_queue_short();
             let console_end = send_console(&mut control, console).await?;
             self.console_sent.store(console_end, Ordering::Relaxed);
 

@@ -8,9 +8,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, try_join_all};
+use futures::future::BoxFuture;
 use pollux_disk::BufferPool;
-use pollux_link::{COPY_CONNECTIONS, PeerAddress, PeerSessionOpenError, QuicEndpoint, RecvStream, SendStream};
+use pollux_link::{PeerAddress, PeerSessionOpenError, QuicEndpoint, RecvStream, SendStream};
 use pollux_mirror::ReplicaOpTag;
 use pollux_wire::rpc_method_numbers::REPLICA_COPY;
 use tokio::time::Instant;
@@ -61,13 +61,10 @@ impl CopyStreams {
     }
 
     fn open(&self) -> Opening {
-        let open = |stream| {
-            let endpoint = self.endpoint.for_copy(stream);
-            let to = self.to;
-            let header = self.header.clone();
-            async move { endpoint.open(&to, REPLICA_COPY, header, PRIORITY, OPEN_TIMEOUT).await }
-        };
-        Box::pin(try_join_all((0..COPY_CONNECTIONS).map(open)))
+        let endpoint = self.endpoint.clone();
+        let to = self.to;
+        let header = self.header.clone();
+        Box::pin(async move { endpoint.open_copy_streams(&to, REPLICA_COPY, header, PRIORITY, OPEN_TIMEOUT).await })
     }
 
     /// A request of the session has ended, whichever stream it took.

@@ -249,8 +249,8 @@ impl ReplicaClient for RemoteReplica {
     }
 
     fn submit(&mut self, request: ReplicaRequest) {
-        if matches!(request.op, ReplicaOp::Read | ReplicaOp::Modify { .. }) {
-            self.stream.send.note_guest_traffic();
+        if request.op.is_read_or_write() {
+            self.stream.send.keep_link_queue_short();
         }
         self.enqueue(request, false);
     }

@@ -231,8 +231,8 @@ impl ReplicaServerSession {
             match stream.next_frame(cx) {
                 Ok(None) => break,
                 Ok(Some(request)) => {
-                    if number == OWN_STREAM && matches!(request.op, ReplicaOp::Read | ReplicaOp::Modify { .. }) {
-                        stream.send.note_guest_traffic();
+                    if number == OWN_STREAM && request.op.is_read_or_write() {
+                        stream.send.keep_link_queue_short();
                     }
                     self.submit(number, request)?;
                     progress = true;

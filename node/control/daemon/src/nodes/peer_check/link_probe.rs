@@ -10,8 +10,8 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use pollux_api::LinkMeasurement;
 use pollux_link::{
-    BandwidthBudget, COPY_CONNECTIONS, PeerAddress, PeerLinkStreamError, PeerSessionOpenError, QuicEndpoint,
-    QuicPathStats, RecvStream, SendStream, TrafficClass,
+    BandwidthBudget, PeerAddress, PeerLinkStreamError, PeerSessionOpenError, QuicEndpoint, QuicPathStats, RecvStream,
+    SendStream,
 };
 use pollux_replication::micros;
 use pollux_state::node::Node;
@@ -53,16 +53,11 @@ pub(super) async fn measure(
 ) -> Result<LinkMeasurement, LinkProbeError> {
     let to = PeerAddress { node: peer.id, address: peer.address };
     let link = endpoint.home_link(peer.id);
-    let copy_paths = || -> Vec<QuicPathStats> {
-        (0..COPY_CONNECTIONS)
-            .filter_map(|stream| endpoint.for_copy(stream).path_stats(peer.id, TrafficClass::Bulk))
-            .collect()
-    };
-    let before = copy_paths();
+    let before = endpoint.copy_path_stats(peer.id);
     let rerouted_before = endpoint.rerouted_bytes(peer.id, link);
     let measuring = async { Ok((round_trips(endpoint, &to).await?, throughput(endpoint, &to, bandwidth).await?)) };
     let (round_trips, bytes_per_s) = timeout(LINK_TIMEOUT, measuring).await.unwrap_or(Err(LinkProbeError::Timeout))?;
-    let after = copy_paths();
+    let after = endpoint.copy_path_stats(peer.id);
 
     let increase = |count: fn(&QuicPathStats) -> u64| {
         after.iter().map(count).sum::<u64>().saturating_sub(before.iter().map(count).sum())
@@ -90,7 +85,7 @@ pub(super) async fn measure(
 
 /// The times of some round trips, the shortest first.
 async fn round_trips(endpoint: &QuicEndpoint, to: &PeerAddress) -> Result<Vec<Duration>, LinkProbeError> {
-    let (mut send, mut recv) = endpoint.open(to, LINK_ECHO, Bytes::new(), 0, OPEN_TIMEOUT).await?;
+    let (mut send, mut recv) = endpoint.open_with_retry(to, LINK_ECHO, Bytes::new(), 0, OPEN_TIMEOUT).await?;
     let began = Instant::now();
     let mut times = Vec::new();
     while times.len() < ROUND_TRIPS_MAX && began.elapsed() < ECHO_TIME {
@@ -110,9 +105,7 @@ async fn throughput(
     to: &PeerAddress,
     bandwidth: &BandwidthBudget,
 ) -> Result<u64, LinkProbeError> {
-    let open =
-        async |stream| endpoint.for_copy(stream).open(to, LINK_DISCARD, Bytes::new(), PRIORITY, OPEN_TIMEOUT).await;
-    let streams = try_join_all((0..COPY_CONNECTIONS).map(open)).await?;
+    let streams = endpoint.open_copy_streams(to, LINK_DISCARD, Bytes::new(), PRIORITY, OPEN_TIMEOUT).await?;
     let rates = try_join_all(streams.into_iter().map(|(send, recv)| flood(send, recv, bandwidth))).await?;
     Ok(rates.into_iter().fold(0, u64::saturating_add))
 }
@@ -121,8 +114,8 @@ async fn throughput(
 async fn flood(mut send: SendStream, mut recv: RecvStream, bandwidth: &BandwidthBudget) -> Result<u64, LinkProbeError> {
     let sending = async {
         loop {
-            // Keeps the link's queue short: a full one would drop packets, and delay guests.
-            send.note_guest_traffic();
+            // A full queue would drop packets, and delay guests.
+            send.keep_link_queue_short();
             bandwidth.acquire(CHUNK.len() as u64).await;
             // The peer stops the stream when it has counted, and any other failure ends its reply as well.
             if send.send(Bytes::from_static(&CHUNK)).await.is_err() {
