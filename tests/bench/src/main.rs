@@ -23,6 +23,7 @@ mod ha_restart;
 mod interference;
 mod lockstep;
 mod lockstep_resync;
+mod memory_release;
 mod migrate;
 mod migration_case;
 mod migration_report;
@@ -80,6 +81,8 @@ enum BenchSubcommand {
     Lockstep(lockstep::LockstepBenchOptions),
     /// Scans the memory of a large guest for scattered dirty pages.
     Scan(dirty_scan::ScanBenchOptions),
+    /// Frees the memory of a large guest, beside as much heap.
+    Release(memory_release::ReleaseBenchOptions),
     /// Migrates and protects the same guest with and without optional devices.
     Devices(device_overhead::DeviceBenchOptions),
     /// Takes snapshots of a fragmented volume under a guest that writes.
@@ -192,6 +195,9 @@ fn measure(bench: BenchSubcommand, workspace: &BenchWorkspace) -> Result<BenchRe
             BenchReport::new(&lockstep::rows(&all), lockstep::table(&all), lockstep::verdicts(&all))
         }
         BenchSubcommand::Scan(options) => BenchReport::plain(&dirty_scan::run(&options)?, qemu_checkpoint_cost::table),
+        BenchSubcommand::Release(options) => {
+            BenchReport::plain(&memory_release::run(&options)?, qemu_checkpoint_cost::table)
+        }
         BenchSubcommand::Machine(options) => {
             BenchReport::plain(&qemu_checkpoint_cost::run(workspace, &options)?, qemu_checkpoint_cost::table)
         }
