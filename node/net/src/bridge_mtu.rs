@@ -1,10 +1,10 @@
-//! The bridges of this host, and the size of the frames that each can carry.
+//! The bridges of this host, their free ports, and the size of the frames that each can carry.
 //!
 //! A bridge forwards a frame only if the outgoing port accepts its size; it silently drops a frame that is too large.
 //! The bridge's own MTU limits the host's frames and, unless somebody has set it, is the smallest MTU of its ports. So
 //! the smallest of all of them is the reliable limit.
 
-use std::{io, iter};
+use std::{collections::BTreeMap, io, iter};
 
 use crate::netlink;
 
@@ -14,6 +14,8 @@ pub(crate) const BRIDGE: &str = "bridge";
 pub(crate) const TAP: &str = "tun";
 /// Ethernet's own MTU, in bytes.
 pub const MTU_DEFAULT: u32 = 1_500;
+/// The number of ports that Linux allows on one bridge.
+pub const BRIDGE_PORTS_MAX: usize = 1_023;
 
 /// A bridge's effective MTU, and the interface that limits it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,6 +35,19 @@ pub fn bridges() -> io::Result<Vec<String>> {
     let mut names: Vec<String> = bridges.map(|link| link.name).collect();
     names.sort_unstable();
     Ok(names)
+}
+
+/// The number of further ports that each bridge in the calling thread's network namespace can take, by its name.
+///
+/// # Errors
+/// The kernel does not answer.
+pub fn free_bridge_ports() -> io::Result<BTreeMap<String, usize>> {
+    let links = netlink::links()?;
+    let free_ports = |bridge: &netlink::NetInterfaceInfo| {
+        let used = links.iter().filter(|link| link.master == Some(bridge.index)).count();
+        (bridge.name.clone(), BRIDGE_PORTS_MAX.saturating_sub(used))
+    };
+    Ok(links.iter().filter(|link| link.is_bridge()).map(free_ports).collect())
 }
 
 /// The effective MTU of `bridge`; `None` if it is not in the calling thread's network namespace.

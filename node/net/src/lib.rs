@@ -43,7 +43,7 @@ mod uplink_check;
 mod vlans;
 
 pub use bandwidth_limit::NicBandwidthLimit;
-pub use bridge_mtu::{BridgeMtu, MTU_DEFAULT, bridge_mtu, bridges};
+pub use bridge_mtu::{BRIDGE_PORTS_MAX, BridgeMtu, MTU_DEFAULT, bridge_mtu, bridges, free_bridge_ports};
 pub use fence::{KernelNicFence, NicFenceAttachError, RESPONSE_MAX_AGE, SendPermitExpired};
 pub use firewall_check::firewall_blocks;
 pub use frame_counters::FrameCounters;

@@ -96,3 +96,22 @@ fn guest_behind_stp_is_reported_until_stp_is_disabled() {
     assert_eq!(cluster.wait_settled("n1").cut_off, None);
     guest.boot_id();
 }
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn full_bridge_refuses_a_migration_before_it_begins() {
+    let cluster = TestCluster::start(2);
+    let (guest, boot) = cluster.boot_vm("n1");
+    // The kernel decides when the bridge is full.
+    let fill =
+        "for n in $(seq 1030); do echo tuntap add fill$n mode tap; echo link set fill$n master br0; done | ip -batch -";
+    let filled = cluster.host("n2").command(&["sh", "-c", fill]).output().unwrap();
+    assert!(!filled.status.success(), "{filled:?}");
+
+    cluster.run("n1", "vm migrate web --to n2").assert_refused(exit::CONFLICT, &["n2", "br0 has no port", "1023"]);
+    assert!(cluster.operations("n1").is_empty(), "nothing was started");
+
+    run(&cluster, "n2", "ip link set fill1 nomaster");
+    cluster.migrate("n1", "n2");
+    assert_eq!(guest.boot_id(), boot);
+}

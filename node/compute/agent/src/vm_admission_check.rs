@@ -7,7 +7,7 @@ use std::{
 
 use pollux_api::Blocker;
 use pollux_memory::HostMemory;
-use pollux_net::{BridgeMtu, UplinkProblem, UplinkStatus, VlanConfig, rtnl_lock_offload};
+use pollux_net::{BRIDGE_PORTS_MAX, BridgeMtu, UplinkProblem, UplinkStatus, VlanConfig, rtnl_lock_offload};
 use pollux_qemu::{MissingQemuCapability, QemuProbeError, missing_capabilities, qemu_version};
 use pollux_state::{
     id::MacAddr,
@@ -20,7 +20,7 @@ use super::qemu::{QemuGuestLauncher, tpm};
 
 /// Memory that a VM needs besides its guest's, in MiB: for QEMU, and for the daemon's own data.
 const OVERHEAD_MIB: u64 = 128;
-/// Blocker keyword: missing bridge.
+/// Blocker keyword: missing or full bridge.
 pub const NETWORK: &str = "network";
 /// Blocker keyword: bridge MTU too small.
 pub const MTU: &str = "mtu";
@@ -165,19 +165,26 @@ pub async fn check_firewall(bridge: &str) -> Option<UplinkProblem> {
 pub(super) type ProbeCache = Mutex<HashMap<(Option<SystemTime>, String, String), Vec<Blocker>>>;
 
 fn network_blockers(nics: &[Nic]) -> Vec<Blocker> {
-    let mut blockers = match pollux_net::bridges() {
-        Ok(bridges) => nics.iter().filter_map(|nic| bridge_blocker(nic, bridges.contains(&nic.bridge))).collect(),
+    let mut blockers = match pollux_net::free_bridge_ports() {
+        Ok(mut free_ports) => nics.iter().filter_map(|nic| bridge_blocker(nic, &mut free_ports)).collect(),
         Err(error) => vec![Blocker::new(NETWORK, format!("its bridges cannot be listed: {error}"))],
     };
     blockers.extend(nics.iter().filter_map(vlan_blocker));
     blockers
 }
 
-/// A blocker if the NIC's bridge is missing, or cannot carry frames of the MTU that the guest is told to use.
-fn bridge_blocker(nic: &Nic, has_bridge: bool) -> Option<Blocker> {
-    if !has_bridge {
+/// A blocker if the NIC's bridge is missing or full, or cannot carry frames of the MTU that the guest is told to use.
+/// The NIC takes one of the `free_ports`.
+fn bridge_blocker(nic: &Nic, free_ports: &mut BTreeMap<String, usize>) -> Option<Blocker> {
+    let Some(free) = free_ports.get_mut(&nic.bridge) else {
         return Some(Blocker::new(NETWORK, format!("it has no bridge {}", nic.bridge)));
+    };
+    if *free == 0 {
+        let text =
+            format!("its bridge {} has no port for NIC {}: Linux allows {BRIDGE_PORTS_MAX}", nic.bridge, nic.mac);
+        return Some(Blocker::new(NETWORK, text));
     }
+    *free -= 1;
 
     let advertised = nic.advertised_mtu()?;
     match pollux_net::bridge_mtu(&nic.bridge) {

@@ -247,7 +247,7 @@ const TRANSIENT_BLOCKERS: &Remedies = &[
     ("files", "copy the file to the same path there, or choose another path or node; --no-start creates the VM anyway"),
     (
         "network",
-        "create the bridge there, or choose an existing one (`pollux node show NODE`) or another node; --no-start \
+        "create the bridge there, or choose another one (`pollux node show NODE`) or another node; --no-start \
          creates the VM anyway",
     ),
 ];
