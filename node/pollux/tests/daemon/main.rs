@@ -26,6 +26,7 @@ mod fault_injection;
 mod harness;
 mod host_procedures;
 mod images;
+mod initial_copies;
 mod join_tokens;
 mod json_compat;
 mod kept_guests;
