@@ -5,7 +5,10 @@
 use std::{
     fs,
     hint::black_box,
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        Barrier,
+        atomic::{AtomicBool, Ordering},
+    },
     thread,
     time::{Duration, Instant},
 };
@@ -62,8 +65,15 @@ pub(crate) fn run(options: &ReleaseBenchOptions) -> Result<Vec<BenchRow>> {
 
 fn measure_drop<T>(memory: T) -> Result<Stalls> {
     let is_released = AtomicBool::new(false);
+    let has_started = Barrier::new(2);
     thread::scope(|scope| {
-        let mapper = scope.spawn(|| longest_mapping(&is_released));
+        let mapper = scope.spawn(|| {
+            // A thread maps memory as it starts, which the drop would delay unmeasured.
+            drop(black_box(Vec::<u8>::with_capacity(MAPPED_ALLOCATION_BYTES)));
+            has_started.wait();
+            longest_mapping(&is_released)
+        });
+        has_started.wait();
         let caller = drop_and_wait(memory);
         is_released.store(true, Ordering::Relaxed);
         let other_thread = mapper.join().map_err(|_| anyhow!("the measuring thread panicked"))?;
