@@ -74,6 +74,15 @@ pub(crate) fn run(testbed: &BenchTestbed, options: &MigrationBenchOptions) -> Re
     Ok(comparisons)
 }
 
+/// Uses and frees this much memory, from which the target then allocates.
+///
+/// If this machine is a VM, it may have returned its free memory to its host, and the first write to such a page costs
+/// as much as migrating it. The baselines would then depend on what ran before. Huge pages are returned again too soon
+/// for this to help them.
+fn touch_free_memory(mib: usize) {
+    drop(std::hint::black_box(vec![1_u8; mib << 20]));
+}
+
 /// Boots, migrates, checks and destroys one guest.
 fn measure(
     testbed: &BenchTestbed,
@@ -87,6 +96,7 @@ fn measure(
 
     let mut probe = BlackoutProbeProcess::start(testbed)?;
     thread::sleep(SETTLE_TIME);
+    touch_free_memory(case.memory_mib() as usize * 2);
     let quiet = probe.mark("before")?;
     ensure!(quiet.answered > 0, "the guest answers no datagrams: {quiet:?}");
 
