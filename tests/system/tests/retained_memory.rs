@@ -117,7 +117,7 @@ fn large_initial_copy_is_abandoned_for_returning_node() {
 fn untracked_pages_are_found_before_protection() {
     let cluster = TestCluster::start(3);
     let (guest, boot) = boot_busy_guest(&cluster);
-    let (_, text) = pair_after_fault(&cluster, |owner, secondary| {
+    pair_after_fault(&cluster, |owner, secondary| {
         let _forgets = FailpointGuard::arm(&cluster, owner, Failpoint::ForgetTrace);
         cluster.kill(secondary);
         // Nothing writes most of these pages again.
@@ -128,7 +128,10 @@ fn untracked_pages_are_found_before_protection() {
             grep_log(&cluster, owner, LOG_REUSED).pop().ok_or_else(String::new)
         });
     });
-    assert!(text.contains("is_traced=false") && !grep_log(&cluster, "n1", LOG_UNTRACKED).is_empty(), "{text}");
+    // Another resync follows if the idle volume notices only now that its replica's daemon has restarted.
+    let first_resync = grep_log(&cluster, "n1", LOG_REUSED).remove(0);
+    assert!(first_resync.contains("is_traced=false"), "{first_resync}");
+    assert_eq!(grep_log(&cluster, "n1", LOG_UNTRACKED).len(), 1);
     cluster.kill("n1");
     cluster.wait_running_on("n2");
     assert_eq!(guest.boot_id(), boot);
