@@ -31,10 +31,7 @@ pub struct BridgeMtu {
 /// # Errors
 /// The kernel does not answer.
 pub fn bridges() -> io::Result<Vec<String>> {
-    let bridges = netlink::links()?.into_iter().filter(|link| link.is_bridge());
-    let mut names: Vec<String> = bridges.map(|link| link.name).collect();
-    names.sort_unstable();
-    Ok(names)
+    Ok(free_bridge_ports()?.into_keys().collect())
 }
 
 /// The number of further ports that each bridge in the calling thread's network namespace can take, by its name.

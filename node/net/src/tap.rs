@@ -12,7 +12,7 @@ use rustix::io::Errno;
 use tokio::io::{Interest, unix::AsyncFd};
 
 use crate::{
-    bridge_mtu::{self, BridgeMtu, MTU_DEFAULT, bridge_mtu, bridges},
+    bridge_mtu::{self, BRIDGE_PORTS_MAX, BridgeMtu, MTU_DEFAULT, bridge_mtu, bridges},
     netlink::{self, NetInterfaceSettingsPatch},
     offload_header::{FRAME_BYTES_MAX, FRAME_BYTES_MIN, OFFLOAD_BYTES, with_empty_header},
     sys::{self, NAME_BYTES_MAX},
@@ -71,6 +71,9 @@ pub enum TapCreateError {
     /// The interface is something else.
     #[error("'{bridge}' is a network interface of this host, but not a bridge{}", bridge_hint(.bridges))]
     NotABridge { bridge: String, bridges: Vec<String> },
+    /// The bridge has no free port.
+    #[error("the bridge has no port for '{name}': Linux allows {BRIDGE_PORTS_MAX}; move VMs to another bridge or host")]
+    BridgeFull { name: String },
     /// Someone else has an interface of that name.
     #[error("the interface '{name}' already exists; stop the process that owns it, or run `ip link delete {name}`")]
     Busy { name: String },
@@ -186,12 +189,10 @@ impl Tap {
             ..NetInterfaceSettingsPatch::default()
         };
         let attach_failed = |error: io::Error| {
-            let is_full = error.raw_os_error() == Some(rustix::io::Errno::XFULL.raw_os_error());
-            failed(if is_full {
-                "attaching to a bridge that has Linux's maximum of 1,023 ports"
-            } else {
-                "attaching to the bridge"
-            })(error)
+            if error.raw_os_error() == Some(rustix::io::Errno::XFULL.raw_os_error()) {
+                return TapCreateError::BridgeFull { name: self.name.clone() };
+            }
+            failed("attaching to the bridge")(error)
         };
         if self.vlans.is_empty() {
             return netlink::set_link(self.index, attach).map_err(attach_failed);
