@@ -18,6 +18,7 @@ use crate::{
     storage_move::{self, image},
     testbed::BenchTestbed,
     vm_with_volume::create_pools,
+    warm_memory::WarmMemory,
 };
 
 const MIB: u64 = 1 << 20;
@@ -102,7 +103,8 @@ fn rebuild(testbed: &BenchTestbed, image: &Path) -> Result<f64> {
 
 /// Profiles a `copy` of this many `bytes`, and prints its busiest serial work.
 fn ceiling_mb_s(testbed: &BenchTestbed, name: &str, bytes: u64, copy: impl FnOnce() -> Result<()>) -> Result<f64> {
-    let samples = cpu_profile::record(&testbed.files, copy)?;
+    let warm_memory = WarmMemory::reserve()?;
+    let samples = cpu_profile::record(&testbed.files, || warm_memory.supply_during(copy))?;
     let ranked = serial_work::rank(&samples, copy_connections(testbed)?);
     let gigabytes = bytes as f64 / 1e9;
     let total_s = samples.len() as f64 / f64::from(cpu_profile::SAMPLES_PER_S);

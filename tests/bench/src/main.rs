@@ -41,6 +41,7 @@ mod storage_move;
 mod testbed;
 mod traffic_meter;
 mod vm_with_volume;
+mod warm_memory;
 
 use std::{io::Write as _, path::PathBuf, process::ExitCode};
 

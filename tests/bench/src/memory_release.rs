@@ -69,7 +69,7 @@ fn measure_drop<T>(memory: T) -> Result<Stalls> {
     thread::scope(|scope| {
         let mapper = scope.spawn(|| {
             // A thread maps memory as it starts, which the drop would delay unmeasured.
-            drop(black_box(Vec::<u8>::with_capacity(MAPPED_ALLOCATION_BYTES)));
+            map_and_unmap();
             has_started.wait();
             longest_mapping(&is_released)
         });
@@ -94,11 +94,15 @@ fn drop_and_wait<T>(memory: T) -> Result<Duration> {
     Ok(took)
 }
 
+fn map_and_unmap() {
+    drop(black_box(Vec::<u8>::with_capacity(MAPPED_ALLOCATION_BYTES)));
+}
+
 fn longest_mapping(stop: &AtomicBool) -> Duration {
     let mut longest = Duration::ZERO;
     while !stop.load(Ordering::Relaxed) {
         let began = Instant::now();
-        drop(black_box(Vec::<u8>::with_capacity(MAPPED_ALLOCATION_BYTES)));
+        map_and_unmap();
         longest = longest.max(began.elapsed());
         thread::sleep(POLL_INTERVAL);
     }

@@ -22,6 +22,7 @@ use crate::{
     probe_process::{BlackoutProbeProcess, check_rules},
     testbed::BenchTestbed,
     traffic_meter::MigrationTrafficMeter,
+    warm_memory::WarmMemory,
 };
 
 /// Time for which the client probes before and after a migration.
@@ -74,15 +75,6 @@ pub(crate) fn run(testbed: &BenchTestbed, options: &MigrationBenchOptions) -> Re
     Ok(comparisons)
 }
 
-/// Uses and frees this much memory, from which the target then allocates.
-///
-/// If this machine is a VM, it may have returned its free memory to its host, and the first write to such a page costs
-/// as much as migrating it. The baselines would then depend on what ran before. Huge pages are returned again too soon
-/// for this to help them.
-fn touch_free_memory(mib: usize) {
-    drop(std::hint::black_box(vec![1_u8; mib << 20]));
-}
-
 /// Boots, migrates, checks and destroys one guest.
 fn measure(
     testbed: &BenchTestbed,
@@ -93,18 +85,18 @@ fn measure(
     let mut migrator = system.start(testbed, case)?;
     let boot = testbed.wait_booted()?.boot;
     case.prepare(testbed)?;
+    let warm_memory = WarmMemory::reserve()?;
 
     let mut probe = BlackoutProbeProcess::start(testbed)?;
     thread::sleep(SETTLE_TIME);
-    touch_free_memory(case.memory_mib() as usize * 2);
     let quiet = probe.mark("before")?;
     ensure!(quiet.answered > 0, "the guest answers no datagrams: {quiet:?}");
 
     let (pause, cpu_s, total, traffic) = cpu_load_generator::with_load(busy_threads, || {
         let meter = MigrationTrafficMeter::start(&testbed.source);
         let started = Instant::now();
-        let (pause, cpu_s) = cpu_time::measure(|| migrator.migrate())?;
-        let total = started.elapsed();
+        let migrate = || anyhow::Ok((cpu_time::measure(|| migrator.migrate())?, started.elapsed()));
+        let ((pause, cpu_s), total) = warm_memory.supply_during(migrate)?;
         let traffic = meter.finish()?;
         thread::sleep(SETTLE_TIME);
         anyhow::Ok((pause, cpu_s, total, traffic))
