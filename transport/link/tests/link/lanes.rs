@@ -11,6 +11,7 @@ use pollux_link::{
     COPY_CONNECTIONS, LinkFault, LinkFaultDirection, LinkFaultKind, LinkPurpose, NodeAddresses, PeerMembershipRole,
     QuicEndpoint, QuicEndpointOptions, TrafficClass,
 };
+use pollux_wire::links::NodeLink;
 use tokio::time::{Instant, timeout};
 
 use crate::harness::*;
@@ -116,4 +117,26 @@ async fn unused_connection_is_closed_and_one_with_a_session_stays() {
     }
 
     assert_eq!([is_open(&unused), is_open(&used)], [false, true]);
+}
+
+#[tokio::test]
+async fn rerouted_bytes_count_only_for_the_failed_link() {
+    let (a, b) = hosts([2, 3]);
+    // Each node listens on its second link, but its peer sends to a socket that never answers.
+    let silent = std::net::UdpSocket::bind("127.0.0.4:0").unwrap();
+    let with_second_link = |node: &LinkTestNode, address| {
+        let link = NodeLink { address, purposes: [LinkPurpose::Storage].into() };
+        let peer = node.peer_address();
+        (peer.node, NodeAddresses { main: peer.address, links: [(1, link)].into() })
+    };
+    for (node, peer) in [(&a, &b), (&b, &a)] {
+        let own = with_second_link(node, "127.0.0.5:0".parse().unwrap());
+        node.endpoint.set_links(&[own, with_second_link(peer, silent.local_addr().unwrap())].into()).unwrap();
+    }
+
+    assert!(call(&a.endpoint.for_purpose(LinkPurpose::Storage), &b, TIMEOUT).await);
+    assert!(call(&a.endpoint.for_purpose(LinkPurpose::Consensus), &b, TIMEOUT).await);
+
+    let was_rerouted = |link| a.endpoint.rerouted_bytes(b.peer_address().node, link) > 0;
+    assert_eq!([0, 1].map(was_rerouted), [false, true]);
 }
