@@ -148,8 +148,10 @@ impl PathHealth {
             return;
         }
 
+        // The first probes of a new link are lost because the peer is not listening yet, which is no sign of flapping.
+        let is_first_answer = path.answered_round == 0;
         let skipped_a_round = round > path.answered_round + 1;
-        if skipped_a_round {
+        if skipped_a_round && !is_first_answer {
             path.lost_probes = true;
         }
         path.answered_round = round;
@@ -297,6 +299,16 @@ mod tests {
         (answered + 1..=peer.health.round).for_each(|round| peer.health.on_echo(1, round, peer.now));
         peer.run(1, &[0, 1, 2], None);
         assert_eq!(peer.route(1), 1);
+    }
+
+    #[test]
+    fn new_link_is_used_from_its_first_answer() {
+        let mut peer = Peer::new();
+        peer.health.set_links(|_| true);
+        peer.run(500, &[0, 1, 2], None);
+        assert_eq!(peer.route(3), 1);
+        peer.run(1_000, &[0, 1, 2, 3], None);
+        assert_eq!(peer.route(3), 3);
     }
 
     #[test]
