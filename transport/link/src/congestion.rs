@@ -12,13 +12,16 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime},
 };
 
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicConfig};
 use quinn_proto::RttEstimator;
 
-use crate::{copy_window::CopyWindow, lane::Lane};
+use crate::{
+    copy_window::{CopyWindow, DRAIN_INTERVAL},
+    lane::Lane,
+};
 
 /// Size of the largest datagram, in bytes. Quinn passes up to ten to the kernel at once, and together they must stay
 /// below 64 KiB or the connection collapses; jumbo frames carry 6,500 with a margin.
@@ -35,6 +38,8 @@ const GUEST_TRAFFIC_LASTS: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(crate) struct EndpointCongestion {
     is_closing: AtomicBool,
+    /// A simulation must not depend on the wall clock.
+    is_simulated: bool,
     created: Instant,
     /// The end of the time in which copies keep the queue short, in milliseconds since `created`.
     guest_traffic_until_ms: AtomicU64,
@@ -42,8 +47,21 @@ pub(crate) struct EndpointCongestion {
 
 impl EndpointCongestion {
     pub(crate) fn new() -> Arc<Self> {
+        Self::create(false)
+    }
+
+    pub(crate) fn simulated() -> Arc<Self> {
+        Self::create(true)
+    }
+
+    fn create(is_simulated: bool) -> Arc<Self> {
         let created = tokio::time::Instant::now().into_std();
-        Arc::new(Self { is_closing: AtomicBool::new(false), created, guest_traffic_until_ms: AtomicU64::new(0) })
+        Arc::new(Self {
+            is_closing: AtomicBool::new(false),
+            is_simulated,
+            created,
+            guest_traffic_until_ms: AtomicU64::new(0),
+        })
     }
 
     pub(crate) fn set_closing(&self) {
@@ -57,6 +75,16 @@ impl EndpointCongestion {
     pub(crate) fn note_guest_traffic(&self) {
         let until = tokio::time::Instant::now().into_std() + GUEST_TRAFFIC_LASTS;
         self.guest_traffic_until_ms.store(self.millis(until), Ordering::Relaxed);
+    }
+
+    /// The next full second of the wall clock, so that the copies of all hosts drain a switch's queue together.
+    fn next_drain(&self, now: Instant) -> Instant {
+        let clock = if self.is_simulated {
+            now.saturating_duration_since(self.created)
+        } else {
+            SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
+        };
+        now + DRAIN_INTERVAL.saturating_sub(Duration::from_nanos(clock.subsec_nanos().into()))
     }
 
     fn has_guest_traffic(&self, now: Instant) -> bool {
@@ -98,7 +126,7 @@ impl Controller for CongestionController {
     fn on_sent(&mut self, now: Instant, bytes: u64, last_packet_number: u64) {
         self.inner.on_sent(now, bytes, last_packet_number);
         if matches!(self.lane, Lane::Copy(_)) && self.endpoint.has_guest_traffic(now) {
-            self.copy_window.get_or_insert_with(|| CopyWindow::new(now));
+            self.copy_window.get_or_insert_with(|| CopyWindow::new(now, self.endpoint.next_drain(now)));
         } else {
             self.copy_window = None;
         }

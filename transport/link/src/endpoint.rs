@@ -28,7 +28,7 @@ use crate::{
     listener,
     log_limiter::PeerLogLimiter,
     multilink::{LinkRouter, LocalPort, MultiLinkSocket, NodeAddresses},
-    quic_config,
+    quic_config, send_batching,
     service_trait::{PeerRequestHandler, TrafficClass},
     simulated_socket,
     tls::TlsConfigs,
@@ -150,7 +150,7 @@ impl QuicEndpoint {
         let counters = Arc::new(AtomicCounters::default());
         let tls = TlsConfigs::new(&identity, counters.clone())?;
         let tasks = TaskTracker::new();
-        let congestion = EndpointCongestion::new();
+        let congestion = if socket.is_some() { EndpointCongestion::simulated() } else { EndpointCongestion::new() };
         let seed = socket.as_ref().map(|socket| socket.seed);
 
         let port = match socket {
@@ -369,7 +369,7 @@ impl EndpointState {
             let local = socket.local_addr()?;
             let config = quic_config::endpoint(&self.identity, self.counters.clone(), None);
             let runtime = Arc::new(TaskTrackingQuinnRuntime { tasks: self.tasks.clone() });
-            Ok(SourcePort { quinn: quinn::Endpoint::new_with_abstract_socket(config, None, socket, runtime)?, local })
+            Ok(SourcePort { quinn: send_batching::endpoint(config, socket, runtime)?, local })
         })
     }
 

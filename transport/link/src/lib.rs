@@ -47,6 +47,8 @@ mod peer_role;
 mod quic_config;
 mod rpc_call;
 mod secret_file;
+mod send_batch;
+mod send_batching;
 mod service_trait;
 pub mod simulated_socket;
 mod stream;
