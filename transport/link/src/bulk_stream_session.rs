@@ -12,6 +12,7 @@ use pollux_wire::{
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
+    congestion::CongestionHandle,
     dial::{self, PeerAddress, PeerConnection},
     endpoint::QuicEndpoint,
     error::PeerSessionOpenError,
@@ -54,7 +55,7 @@ impl QuicEndpoint {
             let opened = timeout_at(until, request_session(&connection, request, header.clone(), priority)).await;
             match opened.map_err(|_| PeerSessionOpenError::Deadline { node, kind, deadline })? {
                 Ok((mut send, recv, RpcResponse::Done(_))) => {
-                    send.congestion = Some(self.shared().congestion.clone());
+                    send.congestion = CongestionHandle::of(connection.quinn.congestion_state());
                     return Ok((send, recv));
                 }
                 Ok((_, _, RpcResponse::Fault(fault) | RpcResponse::Refused(fault))) => {

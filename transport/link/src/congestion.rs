@@ -92,6 +92,25 @@ impl EndpointCongestion {
     }
 }
 
+/// Lets a session influence the controller of its connection, and those of the endpoint's copies.
+#[derive(Debug, Clone)]
+pub(crate) struct CongestionHandle {
+    pub(crate) endpoint: Arc<EndpointCongestion>,
+    /// The dialling side knows this from the lane. The other side learns it from a session.
+    carries_copies: Arc<AtomicBool>,
+}
+
+impl CongestionHandle {
+    /// `None` for a controller that [`CongestionControllerFactory`] did not build.
+    pub(crate) fn of(controller: Box<dyn Controller>) -> Option<Self> {
+        Some(controller.into_any().downcast::<CongestionController>().ok()?.handle)
+    }
+
+    pub(crate) fn note_copies(&self) {
+        self.carries_copies.store(true, Ordering::Relaxed);
+    }
+}
+
 pub(crate) struct CongestionControllerFactory {
     pub(crate) endpoint: Arc<EndpointCongestion>,
     pub(crate) lane: Lane,
@@ -102,14 +121,14 @@ impl ControllerFactory for CongestionControllerFactory {
         let mut cubic = CubicConfig::default();
         cubic.initial_window(INITIAL_WINDOW_BYTES);
         let inner = Arc::new(cubic).build(now, current_mtu);
-        let endpoint = self.endpoint.clone();
-        Box::new(CongestionController { endpoint, lane: self.lane, inner, mtu: current_mtu, copy_window: None })
+        let carries_copies = Arc::new(AtomicBool::new(matches!(self.lane, Lane::Copy(_))));
+        let handle = CongestionHandle { endpoint: self.endpoint.clone(), carries_copies };
+        Box::new(CongestionController { handle, inner, mtu: current_mtu, copy_window: None })
     }
 }
 
 struct CongestionController {
-    endpoint: Arc<EndpointCongestion>,
-    lane: Lane,
+    handle: CongestionHandle,
     inner: Box<dyn Controller>,
     mtu: u16,
     /// Set while this is a copy that keeps the queue short.
@@ -125,8 +144,9 @@ impl CongestionController {
 impl Controller for CongestionController {
     fn on_sent(&mut self, now: Instant, bytes: u64, last_packet_number: u64) {
         self.inner.on_sent(now, bytes, last_packet_number);
-        if matches!(self.lane, Lane::Copy(_)) && self.endpoint.has_guest_traffic(now) {
-            self.copy_window.get_or_insert_with(|| CopyWindow::new(now, self.endpoint.next_drain(now)));
+        let CongestionHandle { endpoint, carries_copies } = &self.handle;
+        if carries_copies.load(Ordering::Relaxed) && endpoint.has_guest_traffic(now) {
+            self.copy_window.get_or_insert_with(|| CopyWindow::new(now, endpoint.next_drain(now)));
         } else {
             self.copy_window = None;
         }
@@ -156,7 +176,7 @@ impl Controller for CongestionController {
 
     fn window(&self) -> u64 {
         // Beyond 4 GiB quinn does no pacing either.
-        if self.endpoint.is_closing.load(Ordering::Relaxed) {
+        if self.handle.endpoint.is_closing.load(Ordering::Relaxed) {
             return u64::MAX;
         }
         match &self.copy_window {
@@ -170,9 +190,9 @@ impl Controller for CongestionController {
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
-        let endpoint = self.endpoint.clone();
+        let handle = self.handle.clone();
         let copy_window = self.copy_window.clone();
-        Box::new(Self { endpoint, lane: self.lane, inner: self.inner.clone_box(), mtu: self.mtu, copy_window })
+        Box::new(Self { handle, inner: self.inner.clone_box(), mtu: self.mtu, copy_window })
     }
 
     fn initial_window(&self) -> u64 {
@@ -180,7 +200,7 @@ impl Controller for CongestionController {
     }
 
     fn into_any(self: Box<Self>) -> Box<dyn Any> {
-        self.inner.into_any()
+        self
     }
 }
 
@@ -205,5 +225,21 @@ mod tests {
         assert_eq!(window(Lane::Copy(0), Duration::ZERO), COPY_DATAGRAMS_MIN * 1452);
         assert_eq!(window(Lane::GuestIo, Duration::ZERO), INITIAL_WINDOW_BYTES);
         assert_eq!(window(Lane::Copy(0), GUEST_TRAFFIC_LASTS), INITIAL_WINDOW_BYTES);
+    }
+
+    #[test]
+    fn accepted_connection_yields_once_a_session_says_that_it_carries_copies() {
+        let endpoint = EndpointCongestion::new();
+        endpoint.note_guest_traffic();
+        let now = Instant::now();
+        let mut controller = Arc::new(CongestionControllerFactory { endpoint, lane: Lane::Requests }).build(now, 1452);
+        controller.on_sent(now, 1452, 0);
+        assert_eq!(controller.window(), INITIAL_WINDOW_BYTES);
+
+        // Quinn hands out only clones.
+        CongestionHandle::of(controller.clone_box()).unwrap().note_copies();
+
+        controller.on_sent(now, 1452, 1);
+        assert_eq!(controller.window(), COPY_DATAGRAMS_MIN * 1452);
     }
 }

@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::congestion::EndpointCongestion;
+use crate::congestion::CongestionHandle;
 
 /// The reset code of a sending half that was dropped unfinished.
 pub(crate) const DROPPED: u32 = 1;
@@ -118,7 +118,7 @@ pub struct SendStream {
     inner: quinn::SendStream,
     ended: bool,
     /// Set for a session.
-    pub(crate) congestion: Option<Arc<EndpointCongestion>>,
+    pub(crate) congestion: Option<CongestionHandle>,
     _in_use: Option<ConnectionUse>,
 }
 
@@ -188,7 +188,14 @@ impl SendStream {
     /// needs.
     pub fn keep_link_queue_short(&self) {
         if let Some(congestion) = &self.congestion {
-            congestion.note_guest_traffic();
+            congestion.endpoint.note_guest_traffic();
+        }
+    }
+
+    /// For a session that the peer has opened on a connection for copies: the replies then yield to guests, too.
+    pub fn treat_as_copy(&self) {
+        if let Some(congestion) = &self.congestion {
+            congestion.note_copies();
         }
     }
 

@@ -15,6 +15,7 @@ use tokio::{
 };
 
 use crate::{
+    congestion::CongestionHandle,
     endpoint::EndpointState,
     framing::{self, RpcResponse},
     peer_role::AllowedPeerRoles,
@@ -38,6 +39,7 @@ struct InboundConnection {
     class: TrafficClass,
     calls: Semaphore,
     sessions: Semaphore,
+    congestion: Option<CongestionHandle>,
 }
 
 /// Serves a connection until it ends.
@@ -49,7 +51,8 @@ pub(crate) async fn serve(
 ) {
     let calls = Semaphore::new(shared.limits.calls_per_connection);
     let sessions = Semaphore::new(shared.limits.sessions_per_connection);
-    let inbound = Arc::new(InboundConnection { shared, peer, class, calls, sessions });
+    let congestion = CongestionHandle::of(connection.congestion_state());
+    let inbound = Arc::new(InboundConnection { shared, peer, class, calls, sessions, congestion });
     tracing::debug!(node = %peer.node, address = %peer.address, ?class, "a peer connected");
 
     let mut allowance = StreamAllowance::new();
@@ -159,7 +162,7 @@ impl InboundConnection {
             return; // The peer has given up already.
         }
         self.shared.counters.sessions_served.increment();
-        send.congestion = Some(self.shared.congestion.clone());
+        send.congestion = self.congestion.clone();
         self.shared.service.session(self.peer, request.method, header, send, recv).await;
     }
 

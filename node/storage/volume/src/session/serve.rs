@@ -201,6 +201,7 @@ impl ReplicaServerSession {
     fn poll_once(&mut self, cx: &mut Context<'_>) -> Result<bool, ReplicaSessionEndReason> {
         while let Some((send, recv)) = self.inbox.poll_next(cx) {
             if self.streams.len() < STREAMS_MAX {
+                send.treat_as_copy();
                 self.last_stream += 1;
                 self.streams.insert(self.last_stream, FrameStream::new(send, recv, self.buffers.clone()));
             }
