@@ -23,6 +23,7 @@ fn peer_check_measures_each_link_and_warns_of_lost_jumbo_frames() {
     assert_eq!(link("n1", 0)["traffic"], json!(["consensus"]));
     let limited = link("n1", 1)["bytes_per_s"].as_u64().unwrap();
     assert!((1..=12_500_000).contains(&limited), "{view}");
+    assert_eq!(link("n1", 1)["lost_permille"], 0, "it keeps the queue short instead of overflowing it: {view}");
     for host in view["hosts"].as_array().unwrap() {
         assert!(host["pools"][0]["sync_us"].is_u64() && host["scan_us_per_gib"].as_u64() > Some(0), "{host}");
     }
