@@ -231,10 +231,26 @@ impl ApiClient {
     /// # Errors
     /// As [`Self::cluster`].
     pub async fn events(&self, after: Option<u64>, wait: Duration) -> Result<EventsView, ApiError> {
-        let path = match after {
-            Some(after) => format!("/v1/events?after={after}"),
-            None => "/v1/events".to_owned(),
-        };
+        self.events_of(None, after, wait).await
+    }
+
+    /// The same, but only those of `vm`, if there is one.
+    ///
+    /// # Errors
+    /// As [`Self::cluster`], or there is no such VM.
+    pub async fn events_of(
+        &self,
+        vm: Option<&str>,
+        after: Option<u64>,
+        wait: Duration,
+    ) -> Result<EventsView, ApiError> {
+        let mut path = "/v1/events".to_owned();
+        if let Some(after) = after {
+            path = with_query(&path, &format!("after={after}"));
+        }
+        if let Some(vm) = vm {
+            path = with_query(&path, &format!("vm={}", segment(vm)));
+        }
         parse(&self.call(HttpClientRequest::new(Method::GET, path).waiting(wait)).await?)
     }
 

@@ -43,6 +43,9 @@ pub struct PoolView {
     /// The rack of its node.
     #[serde(default)]
     pub rack: Option<String>,
+    /// True if its file system can take snapshots, as XFS and btrfs can. Absent while that is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub supports_snapshots: Option<bool>,
 }
 
 impl PoolView {

@@ -4,10 +4,10 @@
 //! neither skips nor repeats an event. The cluster keeps the last 32768; events dropped before they were read are
 //! always reported as a gap.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::Args;
-use pollux_api::{ErrorKind, EventView, EventsView};
+use pollux_api::{ApiError, ErrorKind, EventView, EventsView};
 
 use super::{
     CliContext,
@@ -17,6 +17,7 @@ use super::{
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
+  pollux events --vm web --since 12h
   pollux events --follow
   pollux events --follow --after 1234 -o json   # from there on, as JSON
 
@@ -37,28 +38,58 @@ pub(crate) struct EventsArgs {
     /// Print only events after this number, such as the cursor of an earlier run.
     #[arg(long, value_name = "CURSOR")]
     after: Option<u64>,
+    /// Print only the events of this VM.
+    #[arg(long)]
+    vm: Option<String>,
+    /// Print only events since this time in UTC, such as `2026-10-05 22:00`, or of the last `30m`, `12h` or `7d`.
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_since(text, SystemTime::now()))]
+    since: Option<u64>,
+}
+
+/// Milliseconds since 1970.
+fn parse_since(text: &str, now: SystemTime) -> Result<u64, &'static str> {
+    let completed = ["", ":00", " 00:00:00"].map(|omitted| format!("{text}{omitted}"));
+    let time = match humantime::parse_duration(text) {
+        Ok(ago) => now.checked_sub(ago).unwrap_or(SystemTime::UNIX_EPOCH),
+        Err(_) => completed
+            .iter()
+            .find_map(|text| humantime::parse_rfc3339_weak(text).ok())
+            .ok_or("expected a duration such as 12h, or a time in UTC such as '2026-10-05 22:00'")?,
+    };
+    let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    Ok(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
+}
+
+impl EventsArgs {
+    async fn fetch(&self, context: &CliContext, after: Option<u64>, wait: Duration) -> Result<EventsView, ApiError> {
+        let mut found = context.client.events_of(self.vm.as_deref(), after, wait).await?;
+        found.events.retain(|event| self.since.is_none_or(|since| event.at >= since));
+        Ok(found)
+    }
 }
 
 pub(crate) async fn run(context: &CliContext, verb: &EventsArgs) -> Result<(), CliError> {
-    let first = context.client.events(verb.after, Duration::ZERO).await?;
+    let first = verb.fetch(context, verb.after, Duration::ZERO).await?;
     if !verb.follow {
         return show(context.format, &first, |found| {
             render_events(OutputFormat::Table, found, verb.after).unwrap_or_default()
         });
     }
     let mut cursor = first.cursor;
-    let ended = until_interrupted(follow_events(context, first, verb.after, &mut cursor)).await;
-    note(&format!("continue from here with: pollux events --follow --after {cursor}"));
+    let ended = until_interrupted(follow_events(context, verb, first, &mut cursor)).await;
+    let vm = verb.vm.as_ref().map(|vm| format!(" --vm {vm}")).unwrap_or_default();
+    note(&format!("continue from here with: pollux events{vm} --follow --after {cursor}"));
     ended
 }
 
 /// Prints events as they arrive, until standard output is closed. `cursor` tracks the last one printed.
 async fn follow_events(
     context: &CliContext,
+    verb: &EventsArgs,
     mut found: EventsView,
-    mut after: Option<u64>,
     cursor: &mut u64,
 ) -> Result<(), CliError> {
+    let mut after = verb.after;
     let mut warned = false;
     loop {
         if !write(render_events(context.format, &found, after)?.as_bytes())? {
@@ -67,7 +98,7 @@ async fn follow_events(
         *cursor = found.cursor;
         after = Some(found.cursor);
         found = loop {
-            match context.client.events(after, Duration::from_millis(WAIT_MS)).await {
+            match verb.fetch(context, after, Duration::from_millis(WAIT_MS)).await {
                 Ok(found) => break found,
                 Err(error) if error.kind == ErrorKind::Unavailable => {
                     if !warned {
@@ -88,9 +119,9 @@ fn render_events(format: OutputFormat, found: &EventsView, after: Option<u64>) -
     let mut text = String::new();
     if found.missed > 0
         && let Some(after) = after
-        && let Some(first) = found.events.first()
     {
-        let first = first.number;
+        // The first event that is kept may not be among those that match.
+        let first = after + found.missed + 1;
         let gap = serde_json::json!({ "gap": { "after": after, "first": first, "missed": found.missed } });
         text += &stream_item(format, &gap, |_| {
             format!("-- events {} to {} are no longer kept: {} missed\n", after + 1, first - 1, found.missed)
@@ -120,6 +151,18 @@ mod tests {
     /// The response of a cluster that has retained events 8 to 10.
     fn retained_events(after: u64) -> EventsView {
         EventsView { cursor: 10, missed: 7 - after, events: (8..=10).map(event).collect() }
+    }
+
+    #[test]
+    fn since_takes_durations_and_times_as_people_type_them() {
+        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000);
+        let since = |text| parse_since(text, now).map(format_time);
+        for text in ["13m 20s", "2023-11-14 22:00", "2023-11-14T22:00:00Z"] {
+            assert_eq!(since(text).as_deref(), Ok("2023-11-14T22:00:00Z"), "{text}");
+        }
+        assert_eq!(since("2023-11-14").as_deref(), Ok("2023-11-14T00:00:00Z"));
+        assert_eq!(parse_since("100y", now), Ok(0));
+        assert!(since("last night").is_err());
     }
 
     #[test]

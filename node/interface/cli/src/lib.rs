@@ -161,8 +161,10 @@ enum CliCommand {
     /// The cluster: create it, admit nodes, check its health.
     #[command(subcommand, arg_required_else_help = true)]
     Cluster(cluster::ClusterSubcommand),
+    /// Show the cluster's health: short for `cluster status`.
+    Status,
     /// Nodes: join, run the daemon, list, drain, remove.
-    #[command(subcommand, arg_required_else_help = true)]
+    #[command(subcommand, arg_required_else_help = true, alias = "host")]
     Node(node::NodeSubcommand),
     /// Virtual machines: create, start, stop, migrate, protect.
     #[command(subcommand, arg_required_else_help = true)]
@@ -323,6 +325,7 @@ async fn dispatch(cli: Cli, daemon: &'static dyn InProcessDaemonCommands) -> Res
 
     match cli.noun {
         CliCommand::Cluster(verb) => Box::pin(cluster::run(&context, verb)).await,
+        CliCommand::Status => Box::pin(cluster::run(&context, cluster::ClusterSubcommand::Status)).await,
         CliCommand::Node(verb) => Box::pin(node::run(&context, verb)).await,
         CliCommand::Vm(verb) => Box::pin(vm::run(&context, verb)).await,
         CliCommand::Pool(verb) => pool::run(&context, verb).await,

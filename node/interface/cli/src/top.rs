@@ -9,9 +9,10 @@ use std::{
 
 use clap::Args;
 use pollux_api::{
-    ApiError, ClusterView, OperationView, ResourceUsageSample, UsageView, VmOwnershipPhaseView, VmRunStateView, VmView,
-    VolumeHealth, VolumeView,
+    ApiError, ClusterView, Desired, OperationView, ResourceUsageSample, UsageView, VmOwnershipPhaseView,
+    VmRunStateView, VmView, VolumeHealth, VolumeView,
 };
+use pollux_display::natural_order::NaturalKey;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::mpsc, time};
 
@@ -178,12 +179,12 @@ fn node_table(cluster: &ClusterView, vms: &[VmView], usage: &UsageView) -> Strin
 }
 
 fn vm_table(vms: &[VmView], usage: &UsageView, now: u64) -> String {
-    // VMs with problems come first, then the stopped ones, and those that run well last.
+    // VMs with problems come first, then those that run well. Stopped ones would only push them off the screen.
     let mut all: Vec<&VmView> = vms.iter().collect();
-    all.sort_by_key(|vm| {
+    all.sort_by_cached_key(|vm| {
         let runs_well = vm.runtime == VmRunStateView::Running && !vm.at_risk;
-        let is_stopped = vm.phase == VmOwnershipPhaseView::Stopped;
-        (runs_well, is_stopped, &vm.name)
+        let is_at_rest = vm.phase == VmOwnershipPhaseView::Stopped && vm.desired == Desired::Stopped;
+        (is_at_rest, runs_well, NaturalKey::of(&vm.name))
     });
 
     let rows = all.iter().map(|vm| {

@@ -46,6 +46,7 @@ pub(super) fn pool(state: &ClusterState, pool: &Pool, report: Option<&[PoolUsage
         replicas: within().count() as u64,
         since: pool.since,
         rack: state.nodes.get(&pool.node).and_then(|node| node.rack.clone()),
+        supports_snapshots: space.map(|space| space.supports_snapshots),
     }
 }
 

@@ -32,20 +32,22 @@ impl VmService {
         // A shutdown of the cluster, or of hosts that the VM needs, keeps it off.
         crate::nodes::cluster_shutdown::check_startable(&state, vm)?;
         let starts_at_home = wanted.is_none() && vm.phase.owner().is_none();
-        // An unprotected VM would wait until its home is back. The leader finds another host for a protected one.
-        if starts_at_home && vm.protection == Protection::None {
-            self.check_home_is_up(&state, vm).await?;
-        }
-
         // A drained node accepts no VMs, so the VM gets a new home.
         // `None` leaves the home as it is.
         let home_is_drained = state.nodes.get(&vm.home).is_some_and(|node| node.drain.is_some());
-        let home = if starts_at_home && home_is_drained {
+        let mut home = wanted;
+        if starts_at_home && (home_is_drained || request.any_node) {
             let down = self.cluster.down_nodes().await;
-            VmScheduler::new(&state, down).best_node(vm.into(), None)
-        } else {
-            wanted
-        };
+            if home_is_drained || down.contains(&vm.home) {
+                home = VmScheduler::new(&state, down).best_node(vm.into(), None);
+            }
+        }
+        // An unprotected VM would wait until its home is back. The leader finds another host for a protected one.
+        let has_other_home = request.any_node && home.is_some();
+        if starts_at_home && vm.protection == Protection::None && !has_other_home {
+            self.check_home_is_up(&state, vm).await?;
+        }
+
         // Refuses a node that lacks something for which a start does not wait, such as memory or the CPU model. A VM
         // that is not stopped has no start to check.
         if matches!(vm.phase, VmOwnershipPhase::Stopped { .. }) {

@@ -155,6 +155,9 @@ pub(crate) struct StartVmArgs {
     /// Node that runs it from now on [default: the node that ran it last].
     #[arg(long)]
     node: Option<String>,
+    /// If the node that ran it last is down, start it on the best other one.
+    #[arg(long, conflicts_with = "node")]
+    any_node: bool,
     /// Wait until the guest runs.
     #[arg(long)]
     wait: bool,
@@ -214,7 +217,7 @@ pub(crate) async fn run(context: &CliContext, verb: VmSubcommand) -> Result<(), 
 
 async fn start(context: &CliContext, verb: StartVmArgs) -> Result<(), CliError> {
     let client = &context.client;
-    let request = StartVm { node: verb.node.clone() };
+    let request = StartVm { node: verb.node.clone(), any_node: verb.any_node };
     let Some(name) = &verb.vms.name else {
         let wait = async |vm| if verb.wait { wait::until_running(client, vm, verb.timeout).await } else { Ok(vm) };
         return verb.vms.run(context, VmAction::Start(request), "started", wait).await;

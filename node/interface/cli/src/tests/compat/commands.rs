@@ -46,6 +46,7 @@ pub(super) const PRINTED: &[(&str, &str)] = &[
     ("cluster shutdown", "cluster-shutdown"),
     ("cluster start", "cluster-shutdown"),
     ("cluster status", "cluster"),
+    ("status", "cluster"),
     ("cluster token", "token"),
     ("cluster upgrade", "list of node"),
     ("completions", "nothing"),
