@@ -158,9 +158,9 @@ fn vm_buttons_match_their_commands() {
     vm_has("/discs/1/volume", json!("disc-2nd"));
     submit("//tr[@id='disc-disc-2nd']//button", &[]);
     vm_has("/discs/1", Value::Null);
-    submit("Grow", &[("New size", "0.5")]);
+    submit("Grow", &[("New size in MiB", "512")]);
     vm_has("/disks/0/size_bytes", json!(512 << 20));
-    submit("Change", &[("Memory", "0.125")]);
+    submit("Change", &[("Memory in MiB", "128")]);
     submit("Restart", &[("Cut the power", "yes")]);
     vm_has("/memory_mib", json!(128));
     submit("Protect", &[]);
@@ -295,4 +295,55 @@ fn buttons_create_windows_vm_and_manage_host() {
 
     browser.press("Sign out");
     browser.wait_for_text("Your key");
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn pages_help_while_a_host_is_down() {
+    let cluster = TestCluster::start(3);
+    let _ = cluster.create_vm("web", "n1", ADDRESS, &["--no-start"]);
+    let _ = cluster.create_vm("other", "n2", ADDRESS, &["--no-start"]);
+    cluster.add_pools();
+    for volume in ["a", "b", "c", "d"] {
+        let _ = cluster
+            .run("n2", &format!("volume create {volume} --size 1M --pool n1:fast --pool n2:fast"))
+            .code(exit::OK);
+    }
+    let browser = cluster.browser();
+    browser.sign_in();
+    browser.wait_for_text("0 of 2");
+
+    cluster.kill("n1");
+    browser.wait_for("document.querySelector('.verdict.bad li.bad')?.innerText.includes('n1 is down')");
+    browser.click("//summary[starts-with(., '4 steps')]");
+    let _ = browser.eval("document.addEventListener('renewed', () => (window.isRenewed = true))");
+    browser.wait_for("window.isRenewed && document.querySelector('details').open");
+
+    browser.open("/vms/web");
+    assert_eq!(submit_dialog(&cluster, &browser, "Start", &[]), "pollux vm start web --any-node");
+    browser.wait_for("/on n[23]/.test(document.getElementById('place').innerText)");
+
+    browser.click("//a[.='All events']");
+    browser.wait_for_text("Events of VM web");
+    assert_eq!(browser.eval("document.querySelector('.events').innerText.includes('other')"), false);
+    let events: Value = cluster.run("n2", "events --vm web --since 1h").json();
+    let events = events["events"].as_array().unwrap();
+    assert!(!events.is_empty() && events.iter().all(|event| event["vm"] == "web"), "{events:?}");
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn new_key_has_the_only_copy_button() {
+    let cluster = TestCluster::start(1);
+    let browser = cluster.browser();
+    browser.sign_in();
+    browser.open("/users");
+    browser.press("Add user");
+    browser.fill("Name", &format!("bob{ENTER}"));
+    browser.wait_for_text("not shown again");
+    let _ = browser.eval("(navigator.clipboard.writeText = async (text) => (window.copied = text), null)");
+
+    browser.press("Copy key");
+
+    browser.wait_for("window.copied?.startsWith('plx_') && !document.querySelector('dialog [data-copy]')");
 }

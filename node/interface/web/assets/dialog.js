@@ -16,13 +16,29 @@ const FLOWS = {
   fromImage,
   bulk,
   addDisk,
-  showKey: async (submission) =>
-    element("p", "The key, which is not shown again: ", element("code", (await sendRequest(submission)).key)),
+  showKey,
   insert,
   ctrlAltDel: () => screen().ctrlAltDel(),
   type: ({ body: { text = "", enter } }) => screen().type(enter ? `${text}\n` : text),
   leave: (submission) => sendRequest(submission).then(() => location.assign("/")),
 };
+
+/** Makes a button copy the text of an element, or select it if the browser refuses. */
+function copyOnClick(button, source) {
+  button.onclick = () =>
+    navigator.clipboard.writeText(source.textContent).then(
+      () => (button.textContent = "Copied"),
+      () => getSelection().selectAllChildren(source),
+    );
+}
+
+async function showKey(submission) {
+  const key = element("code", (await sendRequest(submission)).key);
+  const button = element("button", "Copy key");
+  button.type = "button";
+  copyOnClick(button, key);
+  return element("p", "The key, which is not shown again: ", key, " ", button);
+}
 
 async function addDisk({ request, body: { vm, ...volume } }, onProgress) {
   onProgress("Creating the volume…");
@@ -95,11 +111,7 @@ export function open(button) {
   form.addEventListener("keydown", (event) => event.repeat && event.key === "Enter" && prevent(event));
   const close = form.querySelector("[data-close]");
   close.onclick = () => dialog.close();
-  form.querySelector("[data-copy]").onclick = ({ target }) =>
-    navigator.clipboard.writeText(code.textContent).then(
-      () => (target.textContent = "Copied"),
-      () => getSelection().selectAllChildren(code),
-    );
+  copyOnClick(form.querySelector("[data-copy]"), code);
   dialog.addEventListener("close", () => {
     closed.abort();
     dialog.remove();
@@ -113,8 +125,11 @@ export function open(button) {
     dialog.addEventListener("cancel", prevent);
     try {
       const result = await (FLOWS[form.dataset.flow] ?? sendRequest)(submission, onProgress, closed.signal);
-      if (result instanceof Element) outlook.replaceChildren(result);
-      else dialog.close();
+      if (result instanceof Element) {
+        outlook.replaceChildren(result);
+        // The command has run, and its Copy button would be taken for that of the result.
+        form.querySelector(".command").remove();
+      } else dialog.close();
       // The firmware waits two seconds for Esc.
       if (/\/(start|restart|screen)$/.test(submission.request)) focusScreen();
       const { vms } = submission.body;

@@ -25,7 +25,7 @@ export function isInstaller(file) {
 
 /** The part of one field: its words, and its piece of the body. */
 function part(field) {
-  const { flag, scale, preset, words } = field.dataset;
+  const { flag, typedMib, unitsPerMib, preset, words } = field.dataset;
   const with_ = (text, value) => [text, field.name ? nest(field.name, value) : {}];
   if (preset !== undefined) {
     const chosen = field.selectedOptions[0].dataset;
@@ -47,10 +47,10 @@ function part(field) {
       {},
     ];
   }
-  if (scale) {
+  if (typedMib) {
     // Sizes are whole numbers of MiB.
-    const mib = Math.round(field.valueAsNumber * 1024);
-    return with_(flag + (mib % 1024 ? `${mib}M` : `${mib / 1024}G`), (mib / 1024) * scale);
+    const mib = Math.round(field.valueAsNumber * typedMib);
+    return with_(flag + (mib % 1024 ? `${mib}M` : `${mib / 1024}G`), mib * unitsPerMib);
   }
   return with_(flag + quoted(field.value), field.type === "number" ? field.valueAsNumber : field.value);
 }

@@ -41,8 +41,10 @@ export async function refresh(isRoutine = false) {
   // Changing a drop-down list would close it.
   const isKept = (old) => "keep" in old.dataset || ("filter" in old.dataset && old === document.activeElement);
   const beforeNodeMorphed = (old, fresh) => !(old.dataset && isKept(old) && old.id === fresh.id);
+  // What the user has expanded stays so.
+  const beforeAttributeUpdated = (name) => name !== "open";
   const around = document.activeElement.closest("#live section, #live .title");
-  Idiomorph.morph(document.getElementById("live"), next, { callbacks: { beforeNodeMorphed } });
+  Idiomorph.morph(document.getElementById("live"), next, { callbacks: { beforeNodeMorphed, beforeAttributeUpdated } });
   if (around && document.activeElement === document.body) {
     // The button that had the focus is gone: focus a nearby one.
     const near = around.isConnected ? around : document.querySelector("main");

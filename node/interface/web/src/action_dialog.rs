@@ -10,6 +10,8 @@ use crate::{cluster_view_model::PageRenderContext, widgets::prose};
 /// The name rule for VMs, volumes, pools and snapshots, as a hint. The daemon enforces it.
 const NAME_RULE: &str = "Up to 40 of a-z, 0-9 and -, beginning with a letter.";
 
+const MIB: u64 = 1 << 20;
+
 /// A change that a user can ask for.
 #[derive(Debug, Clone)]
 pub(crate) struct WebUiAction {
@@ -56,7 +58,8 @@ pub(crate) enum FormInputKind {
     Lines(String),
     /// A positive integer, with a default.
     Count(Option<u64>),
-    /// A size entered in GiB. The API and the default use units of `unit` bytes.
+    /// A size entered in GiB, or in MiB if the default is no round number of them. The API and the default use units
+    /// of `unit` bytes.
     Size {
         unit: u64,
         value: Option<u64>,
@@ -213,11 +216,11 @@ impl WebUiAction {
 impl FormField {
     fn html(&self) -> Markup {
         let hint = if matches!(self.input, FormInputKind::Name(_)) { NAME_RULE } else { self.hint };
-        let is_short =
-            matches!(self.input, FormInputKind::Count(_) | FormInputKind::Size { .. }) || self.name.ends_with("bridge");
+        let is_size = matches!(self.input, FormInputKind::Size { .. });
+        let is_short = is_size || matches!(self.input, FormInputKind::Count(_)) || self.name.ends_with("bridge");
         html! {
             label.short[is_short] {
-                span { (self.label) }
+                span { (self.label) @if is_size { " in " (self.input.typed_unit().0) } }
                 (self.input_html())
                 @if !hint.is_empty() { small { (prose(hint)) } }
             }
@@ -252,11 +255,12 @@ impl FormField {
                 }
             }
             FormInputKind::Size { unit, value } => {
-                let units_per_gib = (1_u64 << 30) / unit;
-                let gib = value.map(|units| units as f64 / units_per_gib as f64);
+                let mib = self.input.default_mib();
+                let typed_mib = self.input.typed_unit().1;
+                let typed = mib.map(|mib| mib as f64 / typed_mib as f64);
                 html! {
-                    input type="number" name=[name] data-flag=(flag) data-scale=(units_per_gib) value=[gib] min="0"
-                        step="any" required[value.is_some()];
+                    input type="number" name=[name] data-flag=(flag) data-typed-mib=(typed_mib)
+                        data-units-per-mib=(MIB / unit) value=[typed] min="0" step="any" required[value.is_some()];
                 }
             }
             FormInputKind::Check => html! { input type="checkbox" name=[name] data-flag=(flag); },
@@ -287,6 +291,18 @@ impl FormField {
 }
 
 impl FormInputKind {
+    /// The default of a size, rounded up.
+    fn default_mib(&self) -> Option<u64> {
+        let Self::Size { unit, value } = self else { return None };
+        Some(value.as_ref()?.saturating_mul(*unit).div_ceil(MIB))
+    }
+
+    /// The unit in which a size is typed, with its number of MiB.
+    fn typed_unit(&self) -> (&'static str, u64) {
+        // Halves and quarters of a GiB read well.
+        if self.default_mib().is_none_or(|mib| mib.is_multiple_of(256)) { ("GiB", 1024) } else { ("MiB", 1) }
+    }
+
     /// A choice of names, preceded by an empty option if `none` labels one.
     pub(crate) fn names<'a>(none: Option<&str>, names: impl IntoIterator<Item = &'a String>) -> Self {
         let mut choices = Vec::new();

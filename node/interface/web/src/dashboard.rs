@@ -9,11 +9,12 @@ use crate::{
     actions,
     cluster_view_model::{ClusterOverview, PageRenderContext},
     health_summary, host_pages,
-    paging::{PAGE_ROWS, excerpt},
+    paging::PAGE_ROWS,
+    problem_list::problem_list,
     tables,
     usage_charts::{CPU, DISKS, MEMORY, NETWORK, UsageMetric},
     vm_table,
-    widgets::{count, problems, section, vm_link},
+    widgets::{count, host_link, section, vm_link},
 };
 
 /// The VMs in each list of the busiest, and the number of running VMs from which there are such lists.
@@ -28,7 +29,6 @@ pub(crate) fn home(ctx: PageRenderContext<'_>) -> Markup {
     let vms: Vec<_> = ctx.vms.iter().collect();
     let matching_vms = vm_table::matching(ctx, ctx.vms.iter());
     let found = format!("{} and {} found", count(hosts.len(), "host"), count(matching_vms.len(), "VM"));
-    let (worst, more) = excerpt(&ctx.cluster.problems, "pollux cluster status");
 
     let new_vm = html! {
         @if !ctx.pools.is_empty() {
@@ -41,7 +41,7 @@ pub(crate) fn home(ctx: PageRenderContext<'_>) -> Markup {
     let add_pool =
         html! { @if !without_pool.is_empty() { (actions::host::add_pool(&without_pool).primary().button(ctx)) } };
     html! {
-        .verdict.(tone.class()) { h1 { (sentence) } (problems(worst)) (more) }
+        .verdict.(tone.class()) { h1 { (sentence) } (problem_list(&ctx.cluster.problems)) }
         (health_summary::key_figures(&ctx))
         (ctx.query.search_box("Search hosts, VMs and events", &found))
         (tables::active_operations(ctx, |_| true))
@@ -49,7 +49,7 @@ pub(crate) fn home(ctx: PageRenderContext<'_>) -> Markup {
         (section("hosts", "Hosts", &add_pool, &host_pages::table(&ctx, &hosts)))
         (section("vms", "Virtual machines", &new_vm, &vm_table::table(ctx, &vms, no_vms_text(ctx))))
         (busiest(&ctx))
-        (tables::last_events(ctx))
+        (tables::last_events(ctx, "/events"))
     }
 }
 
@@ -81,7 +81,11 @@ pub(crate) fn events(ctx: PageRenderContext<'_>) -> Markup {
         }
     };
     html! {
-        h1 { "Events" }
+        h1 {
+            "Events"
+            @if !ctx.query.vm.is_empty() { " of VM " (vm_link(&ctx.query.vm)) }
+            @if !ctx.query.host.is_empty() { " on " (host_link(&ctx.query.host)) }
+        }
         (ctx.query.search_box("Search events", &found))
         (section("events", "Newest first", &html! { code { "pollux events" } }, &list))
     }

@@ -6,6 +6,7 @@ use pollux_display::units::{format_ms, format_outage};
 
 use crate::{
     cluster_view_model::{ClusterOverview, PageRenderContext},
+    problem_list::is_outage,
     widgets::{StatusSeverity, ago, badge, count},
 };
 
@@ -22,7 +23,9 @@ pub(crate) fn summary(overview: &ClusterOverview) -> (StatusSeverity, String) {
     }
     if !cluster.problems.is_empty() {
         let verb = if cluster.problems.len() == 1 { "needs" } else { "need" };
-        return (StatusSeverity::Warning, format!("{} {verb} attention.", count(cluster.problems.len(), "problem")));
+        let severity =
+            if cluster.problems.iter().any(is_outage) { StatusSeverity::Bad } else { StatusSeverity::Warning };
+        return (severity, format!("{} {verb} attention.", count(cluster.problems.len(), "problem")));
     }
     if !overview.is_health_known() {
         return (StatusSeverity::Warning, "The leader has not reported which hosts are up.".into());
@@ -87,8 +90,8 @@ pub(crate) fn key_figures(overview: &ClusterOverview) -> Markup {
     html! {
         dl.numbers {
             div { dt { "Hosts up" } dd { (of(up, cluster.nodes.len())) } }
-            div { dt { "VMs running" } dd { (of(wanted().filter(|vm| is_running(vm)).count(), wanted().count())) } }
-            div { dt { "VMs protected" } dd { (of(protected, wanted().count())) } }
+            div { dt { "VMs running" } dd { (of(vms.iter().filter(|vm| is_running(vm)).count(), vms.len())) } }
+            div { dt { "VMs protected" } dd { (of(protected, wanted().count())) small { " that are started" } } }
             div {
                 dt { "Last failover" }
                 dd {

@@ -129,6 +129,6 @@ pub(crate) fn page(ctx: PageRenderContext<'_>, node: &NodeView, history: &[Resou
             (section("pools", "Pools", &actions::host::add_pool(&[node]).button(ctx), &pools))
         }
         (section("about", "About", &html! {}, &about))
-        (tables::last_events(ctx))
+        (tables::last_events(ctx, &format!("/events?host={}", node.name)))
     }
 }

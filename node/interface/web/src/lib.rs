@@ -20,6 +20,7 @@ mod health_summary;
 mod host_pages;
 mod page_layout;
 mod paging;
+mod problem_list;
 mod routes;
 mod storage_page;
 mod tables;

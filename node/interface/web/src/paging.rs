@@ -10,6 +10,8 @@ use serde::Deserialize;
 pub(crate) const PAGE_ROWS: NonZeroUsize = NonZeroUsize::new(200).expect("not zero");
 /// The most problems or tasks on a page. The loss of a rack causes thousands.
 const EXCERPT_ROWS: usize = 20;
+/// From this many problems or tasks of one kind, the user has to expand their list.
+pub(crate) const COLLAPSED_FROM: usize = 3;
 
 /// The query of a page's address.
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -22,6 +24,8 @@ pub(crate) struct PageQuery {
     pub(crate) host: String,
     pub(crate) state: String,
     pub(crate) protection: String,
+    /// Only the events of this VM. They are filtered by `host`, too.
+    pub(crate) vm: String,
     /// The column by which the VM table is sorted, after `-` for descending order.
     pub(crate) sort: String,
     /// The page of the table, from 1.
@@ -37,9 +41,16 @@ impl PageQuery {
 
     /// A link to the same search, filters and order, with another value for one parameter.
     pub(crate) fn link(&self, text: &str, key: &str, value: impl std::fmt::Display) -> Markup {
-        let Self { q, tag, host, state, protection, sort, .. } = self;
-        let kept =
-            [("q", q), ("tag", tag), ("host", host), ("state", state), ("protection", protection), ("sort", sort)];
+        let Self { q, tag, host, state, protection, vm, sort, .. } = self;
+        let kept = [
+            ("q", q),
+            ("tag", tag),
+            ("host", host),
+            ("state", state),
+            ("protection", protection),
+            ("vm", vm),
+            ("sort", sort),
+        ];
         let mut href = String::from("?");
         for (name, kept_value) in kept {
             if name != key && !kept_value.is_empty() {

@@ -153,7 +153,12 @@ fn events_of(page: &WebUiPage, query: &PageQuery) -> EventsQuery {
     let recent = EventsQuery { limit: Some(RECENT_EVENTS), search: Some(query.q.clone()), ..EventsQuery::default() };
     match page {
         WebUiPage::Home | WebUiPage::Storage | WebUiPage::Backups | WebUiPage::Users(_) => recent,
-        WebUiPage::Events => EventsQuery { limit: Some(PAGE_ROWS), before: query.before, ..recent },
+        WebUiPage::Events => {
+            let filter = |name: &str| (!name.is_empty()).then(|| name.to_owned());
+            let vm = filter(&query.vm);
+            let node = filter(&query.host);
+            EventsQuery { limit: Some(PAGE_ROWS), before: query.before, vm, node, ..recent }
+        }
         WebUiPage::Vm(name, _) => EventsQuery { vm: Some(name.clone()), ..recent },
         WebUiPage::Host(name, _) => EventsQuery { node: Some(name.clone()), ..recent },
     }

@@ -14,7 +14,7 @@ use pollux_display::{
 use crate::{
     actions,
     cluster_view_model::{ClusterOverview, PageRenderContext},
-    paging::excerpt,
+    paging::{COLLAPSED_FROM, excerpt},
     widgets::{StatusSeverity, ago, badge, host_link, prose, section, table, vm_link},
 };
 
@@ -103,7 +103,22 @@ pub(crate) fn pending_healing(overview: &ClusterOverview, filter: impl Fn(&Heali
     };
     let (shown, more) = excerpt(&pending, "pollux cluster status");
     let rows = table(["Next step", "State", "Why"], shown.iter().copied().enumerate().map(row), "");
-    html! { @if !shown.is_empty() { (section("healing", "Self-healing", &html! {}, &html! { (rows) (more) })) } }
+    let blocked = pending.iter().filter(|task| task.state == HealingTaskState::Blocked).count();
+    // The loss of a host causes a step for each of its volumes, which must not bury the hosts and VMs below.
+    let content = html! {
+        @if pending.len() < COLLAPSED_FROM {
+            (rows)
+        } @else {
+            details #healing-steps {
+                summary {
+                    (pending.len()) " steps are waiting"
+                    @if blocked > 0 { " " (badge(StatusSeverity::Bad, &format!("{blocked} blocked"))) }
+                }
+                (rows) (more)
+            }
+        }
+    };
+    html! { @if !shown.is_empty() { (section("healing", "Self-healing", &html! {}, &content)) } }
 }
 
 fn progress(operation: &OperationView) -> Markup {
@@ -151,7 +166,7 @@ pub(crate) fn events(ctx: PageRenderContext<'_>) -> Markup {
     }
 }
 
-/// The section with them at the foot of a page.
-pub(crate) fn last_events(ctx: PageRenderContext<'_>) -> Markup {
-    section("events", "Events", &html! { a href="/events" { "All events" } }, &events(ctx))
+/// The section with them at the foot of a page. `all_url` has the older ones, too.
+pub(crate) fn last_events(ctx: PageRenderContext<'_>, all_url: &str) -> Markup {
+    section("events", "Events", &html! { a href=(all_url) { "All events" } }, &events(ctx))
 }

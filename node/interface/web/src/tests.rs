@@ -1,8 +1,8 @@
 //! Rendering tests with fixture clusters. The system tests drive the web UI in a browser.
 
 use pollux_api::{
-    ClusterView, LastFailoversView, NodeHealthView, NodeView, Problem, Protection, ResourceUsageSample, SecondaryView,
-    UsageView, VmView,
+    ClusterView, LastFailoversView, NodeHealthView, NodeView, Problem, ProblemCode, Protection, ResourceUsageSample,
+    SecondaryView, UsageView, VmView,
 };
 use pollux_fixtures::api_views::{node, web};
 
@@ -69,7 +69,7 @@ fn modified(change: impl FnOnce(&mut ClusterOverview)) -> ClusterOverview {
 
 #[test]
 fn health_summary_does_not_overstate() {
-    let problem = Problem::new(pollux_api::ProblemCode::NodeDown, "", "");
+    let problem = |code| modified(|overview| overview.cluster.problems.push(Problem::new(code, "", "")));
     for (overview, tone, expected) in [
         (healthy(), StatusSeverity::Good, "survives the loss of any one host"),
         (
@@ -79,7 +79,8 @@ fn health_summary_does_not_overstate() {
         ),
         (modified(|overview| overview.cluster.may_lose = Some(0)), StatusSeverity::Good, "takes three nodes"),
         (modified(|overview| overview.cluster.may_lose = None), StatusSeverity::Warning, "has not reported"),
-        (modified(|overview| overview.cluster.problems.push(problem)), StatusSeverity::Warning, "1 problem needs"),
+        (problem(ProblemCode::RecoveryKeyUnconfirmed), StatusSeverity::Warning, "1 problem needs"),
+        (problem(ProblemCode::NodeDown), StatusSeverity::Bad, "1 problem needs"),
         (modified(|overview| overview.cluster.quorum = false), StatusSeverity::Bad, "No quorum"),
     ] {
         let actual = summary(&overview);

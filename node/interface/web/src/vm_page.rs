@@ -64,7 +64,7 @@ pub(crate) fn page(ctx: PageRenderContext<'_>, vm: &VmView, history: &[ResourceU
             @if vm.screen { (cdroms(ctx, vm)) }
         }
         @if !vm.disks.is_empty() { (snapshot_section(ctx, vm)) }
-        (tables::last_events(ctx))
+        (tables::last_events(ctx, &format!("/events?vm={}", vm.name)))
     }
 }
 
@@ -180,6 +180,11 @@ fn snapshot_section(ctx: PageRenderContext<'_>, vm: &VmView) -> Markup {
         (format!("snapshot-{}", snapshot.name), [name, ago(ctx.now, snapshot.taken), buttons])
     };
     let own = ctx.snapshots.iter().filter(|snapshot| snapshot.vm.as_ref() == Some(&vm.name));
-    let take = snapshots::take(vm, ctx.now).button(ctx);
-    section("snapshots", "Snapshots", &take, &table(["Name", "Taken", ""], own.map(row), "None."))
+    let blocker = snapshots::blocker(&ctx, vm);
+    let take = html! { @if blocker.is_none() { (snapshots::take(vm, ctx.now).button(ctx)) } };
+    let content = html! {
+        (table(["Name", "Taken", ""], own.map(row), "None."))
+        @if let Some(blocker) = &blocker { small { (prose(blocker)) } }
+    };
+    section("snapshots", "Snapshots", &take, &content)
 }

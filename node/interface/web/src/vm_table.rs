@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use maud::{Markup, html};
 use pollux_api::{Desired, NicView, Protection, UserRole, VmOwnershipPhaseView, VmView};
 use pollux_display::{
+    natural_order::NaturalKey,
     units::{bytes, mib},
     vm::{state, status_reason},
 };
@@ -67,11 +68,7 @@ pub(crate) fn matching<'a>(ctx: PageRenderContext<'_>, all: impl Iterator<Item =
         .collect();
 
     let column = query.sort.trim_start_matches('-');
-    vms.sort_by_cached_key(|vm| {
-        // Among equals, web-2 comes before web-10.
-        let stem = vm.name.trim_end_matches(|letter: char| letter.is_ascii_digit());
-        (sort_value(&ctx, vm, column), stem, vm.name.len(), &vm.name)
-    });
+    vms.sort_by_cached_key(|vm| (sort_value(&ctx, vm, column), NaturalKey::of(&vm.name)));
     if query.sort.starts_with('-') {
         vms.reverse();
     }

@@ -1,7 +1,7 @@
 //! HTML widgets shared by the pages.
 
 use maud::{Markup, html};
-use pollux_api::{Problem, request_codec::segment};
+use pollux_api::request_codec::segment;
 use pollux_display::units::{age, format_time};
 
 /// The severity of a state. Each has its own symbol as well as a colour.
@@ -36,14 +36,6 @@ pub(crate) fn prose(text: &str) -> Markup {
         @for (index, piece) in text.split('`').enumerate() {
             // Every second piece lies between two backticks.
             @if index % 2 == 1 { code { (piece) } } @else { (piece) }
-        }
-    }
-}
-
-pub(crate) fn problems<'a>(problems: impl IntoIterator<Item = &'a Problem>) -> Markup {
-    html! {
-        ul.problems {
-            @for problem in problems { li { strong { (prose(&problem.what)) } p { "To do: " (prose(&problem.todo)) } } }
         }
     }
 }

@@ -24,7 +24,7 @@ pub(crate) fn back_up(overview: &ClusterOverview, VmView { name, .. }: &VmView) 
     let command = format!("backup create {name}");
     let action = WebUiAction::new("Back up", format!("Back up {name}"), request, command)
         .body(json!({ "vm": name }))
-        .field("Repository", "repository", " --repo ", FormInputKind::names(None, repositories));
+        .field("Repository", "repository", " --to ", FormInputKind::names(None, repositories));
     Some(action)
 }
 

@@ -34,7 +34,7 @@ pub(crate) fn grow(DiskView { volume, size_bytes, .. }: &DiskView) -> WebUiActio
     let command = format!("volume grow {volume}");
     WebUiAction::new("Grow", format!("Grow {volume}"), request, command)
         .about("A volume never shrinks. The guest has to grow its partitions itself.")
-        .field("New size in GiB", "size_bytes", " --size ", FormInputKind::Size { unit: 1, value: Some(*size_bytes) })
+        .field("New size", "size_bytes", " --size ", FormInputKind::Size { unit: 1, value: Some(*size_bytes) })
 }
 
 /// The new volume gets its replicas where the first disk has them. `None`: there is no such disk.
@@ -53,7 +53,7 @@ pub(crate) fn add_disk(overview: &ClusterOverview, vm: &VmView) -> Option<WebUiA
         .about(format!("The new volume is then attached, as by `pollux volume attach VOLUME --vm {name}`."))
         .body(json!({ "pools": pools, "vm": name }))
         .field("Name of the volume", "name", " ", FormInputKind::Name(proposed))
-        .field("Size in GiB", "size_bytes", " --size ", FormInputKind::Size { unit: 1, value: Some(32 << 30) });
+        .field("Size", "size_bytes", " --size ", FormInputKind::Size { unit: 1, value: Some(32 << 30) });
     Some(action.flow("addDisk"))
 }
 

@@ -40,7 +40,7 @@ pub(crate) fn new_vm(overview: &ClusterOverview) -> WebUiAction {
         .field("System", "", "", systems("Linux or other, with BIOS"))
         .field_with_hint("Driver ISO, if needed", DRIVERS, "", " --iso ", FormInputKind::File(".iso"))
         .field("vCPUs", "vm.vcpus", " --vcpus ", FormInputKind::Count(Some(2)))
-        .field("Memory in GiB", "vm.memory_mib", " --memory ", memory);
+        .field("Memory", "vm.memory_mib", " --memory ", memory);
     with_placement(overview, action, "none")
 }
 
@@ -62,7 +62,7 @@ pub(crate) fn from_image(overview: &ClusterOverview) -> Option<WebUiAction> {
             .field("Image", "", "", FormInputKind::Preset(overview.images.iter().map(preset).collect()))
             .field("System", "", "", systems("As the template, or else BIOS"))
             .field("vCPUs", "vm.vcpus", " --vcpus ", FormInputKind::Count(None))
-            .field("Memory in GiB", "vm.memory_mib", " --memory ", FormInputKind::Size { unit: 1 << 20, value: None })
+            .field("Memory", "vm.memory_mib", " --memory ", FormInputKind::Size { unit: 1 << 20, value: None })
             .field_with_hint(
                 "SSH public key",
                 CLOUD_INIT,
@@ -92,13 +92,7 @@ fn with_placement(overview: &ClusterOverview, action: WebUiAction, no_network: &
     let hosts = FormInputKind::names(Some("automatic"), overview.schedulable_hosts().map(|node| &node.name));
     let pools: Vec<_> = overview.pools.iter().map(|pool| &pool.place).collect();
     action
-        .field_with_hint(
-            "Disk in GiB",
-            DISK,
-            "disk_bytes",
-            " --disk-size ",
-            FormInputKind::Size { unit: 1, value: None },
-        )
+        .field_with_hint("Disk", DISK, "disk_bytes", " --disk-size ", FormInputKind::Size { unit: 1, value: None })
         .field("If its host dies", "", "", protections(overview))
         .field("Network", "vm.nics.0.bridge", " --nic ", FormInputKind::Choice(networks))
         .field(VLAN, "vm.nics.0.vlan", ",vlan=", FormInputKind::Count(None))

@@ -1,10 +1,27 @@
 //! Actions on the snapshots of a VM.
 
-use pollux_api::{SnapshotView, VmOwnershipPhaseView, VmView};
+use pollux_api::{ReplicaView, SnapshotView, VmOwnershipPhaseView, VmView};
 use pollux_display::units::default_snapshot_name;
 use serde_json::json;
 
-use crate::action_dialog::{FormInputKind, WebUiAction};
+use crate::{
+    action_dialog::{FormInputKind, WebUiAction},
+    cluster_view_model::ClusterOverview,
+};
+
+/// Why no snapshot of this VM can be taken, if its pools are known to prevent that.
+pub(crate) fn blocker(overview: &ClusterOverview, vm: &VmView) -> Option<String> {
+    let cannot_snapshot = |replica: &ReplicaView| {
+        overview.pools.iter().any(|pool| pool.place == replica.place && pool.supports_snapshots == Some(false))
+    };
+    let mut volumes = overview.volumes.iter().filter(|volume| volume.vm.as_ref() == Some(&vm.name));
+    let is_disk = |name: &String| vm.disks.iter().any(|disk| disk.volume == *name);
+    let name = &volumes.find(|volume| is_disk(&volume.name) && volume.replicas.iter().all(cannot_snapshot))?.name;
+    Some(format!(
+        "Snapshots need a pool on XFS or btrfs, and volume {name} has no replica in one. Move one there with `pollux \
+         volume move {name}`, or back the VM up instead."
+    ))
+}
 
 pub(crate) fn take(VmView { name, .. }: &VmView, now: u64) -> WebUiAction {
     let request = "POST /v1/snapshots".into();

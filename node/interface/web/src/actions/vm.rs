@@ -1,6 +1,6 @@
 //! Actions on a VM as a whole. Names that the cluster has accepted need no quoting, in a path or in a command.
 
-use pollux_api::{Desired, Protection, VmOwnershipPhaseView, VmView};
+use pollux_api::{Desired, NodeView, Protection, VmOwnershipPhaseView, VmView};
 use serde_json::json;
 
 use crate::{
@@ -35,7 +35,7 @@ pub(crate) fn all(overview: &ClusterOverview, vm: &VmView) -> Vec<WebUiAction> {
 
     let mut actions = Vec::new();
     if is_at_rest {
-        actions.push(start(vm, &others));
+        actions.push(start(overview, vm));
     } else {
         actions.push(stop(vm));
     }
@@ -57,9 +57,15 @@ pub(crate) fn all(overview: &ClusterOverview, vm: &VmView) -> Vec<WebUiAction> {
     actions
 }
 
-fn start(vm: &VmView, others: &[&String]) -> WebUiAction {
-    let hosts = FormInputKind::names(Some(&vm.home), others.iter().copied());
-    verb(vm, "Start", "start").field("Host", "node", " --node ", hosts).primary()
+fn start(overview: &ClusterOverview, vm: &VmView) -> WebUiAction {
+    let automatic = FormPreset::new("Automatic", " --any-node", json!({ "any_node": true }));
+    let on_host =
+        |NodeView { name, .. }: &NodeView| FormPreset::new(name, format!(" --node {name}"), json!({ "node": name }));
+    let hosts = [automatic].into_iter().chain(overview.schedulable_hosts().map(on_host)).collect();
+    verb(vm, "Start", "start")
+        .about(format!("Automatic means {}, or another host if that one is down or drained.", vm.home))
+        .field("Host", "", "", FormInputKind::Preset(hosts))
+        .primary()
 }
 
 fn stop(vm: &VmView) -> WebUiAction {
@@ -116,7 +122,7 @@ fn change(vm: &VmView) -> WebUiAction {
     let action = verb(vm, "Change", "set")
         .about("The changes apply at the next start.")
         .field("vCPUs", "vcpus", " --vcpus ", FormInputKind::Count(Some(vcpus.into())))
-        .field("Memory in GiB", "memory_mib", " --memory ", FormInputKind::Size { unit: 1 << 20, value: Some(memory) });
+        .field("Memory", "memory_mib", " --memory ", FormInputKind::Size { unit: 1 << 20, value: Some(memory) });
     if next.screen.unwrap_or(vm.screen) {
         return action;
     }
