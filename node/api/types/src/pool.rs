@@ -61,14 +61,14 @@ impl PoolView {
     }
 
     /// The best usable pool for another replica of a volume that has replicas in `taken`: on another node and, if
-    /// possible, in another rack.
+    /// possible, in another rack. Next it should have the name of one of those, since a name stands for a storage tier.
     pub fn best_beside<'a>(pools: impl IntoIterator<Item = &'a Self>, taken: &[&Self]) -> Option<&'a Self> {
         let usable = |pool: &&Self| pool.state == PoolState::Ready && taken.iter().all(|other| other.node != pool.node);
         let shares_rack = |pool: &Self| pool.rack.is_some() && taken.iter().any(|other| other.rack == pool.rack);
-        pools
-            .into_iter()
-            .filter(usable)
-            .min_by_key(|pool| (shares_rack(pool), std::cmp::Reverse(pool.placement_score()), &pool.place))
+        let has_other_name = |pool: &Self| taken.iter().all(|other| other.name != pool.name);
+        pools.into_iter().filter(usable).min_by_key(|pool| {
+            (shares_rack(pool), has_other_name(pool), std::cmp::Reverse(pool.placement_score()), &pool.place)
+        })
     }
 }
 

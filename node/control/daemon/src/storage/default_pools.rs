@@ -42,7 +42,12 @@ fn choose_pools(pools: &[PoolView], home: &str) -> Result<Vec<String>, ApiError>
     // `best_beside` picks the best ready pool on another node, and if possible in another rack, than those in its list.
     let half = PoolView::best_beside(pools, &[]).map_or(0, |best| best.placement_score() / 2);
     let local = pools.iter().filter(|pool| pool.node == home && pool.placement_score() >= half);
-    let mut chosen = Vec::from_iter(PoolView::best_beside(local, &[]));
+    // A pool whose name no other node has would be paired with another storage tier.
+    let has_namesake =
+        |pool: &&PoolView| PoolView::best_beside(pools, &[pool]).is_some_and(|next| next.name == pool.name);
+    let first =
+        PoolView::best_beside(local.clone().filter(has_namesake), &[]).or_else(|| PoolView::best_beside(local, &[]));
+    let mut chosen = Vec::from_iter(first);
     while chosen.len() < REPLICAS
         && let Some(next) = PoolView::best_beside(pools, &chosen)
     {
@@ -67,7 +72,15 @@ mod tests {
         let free = |node, name, bytes| PoolView { free_bytes: Some(bytes), ..pool(node, name) };
         let pools = vec![free("n1", "a", 5), free("n1", "b", 9), free("n2", "a", 1), free("n3", "a", 7)];
         let of = |home| choose_pools(&pools, home).unwrap();
-        assert_eq!(["n1", "n2", "n3"].map(of), [["n1:b", "n3:a"], ["n1:b", "n3:a"], ["n3:a", "n1:b"]]);
+        assert_eq!(["n1", "n2", "n3"].map(of), [["n1:a", "n3:a"], ["n1:b", "n3:a"], ["n3:a", "n1:a"]]);
         assert!(choose_pools(&[], "n1").unwrap_err().todo.contains("pollux pool add"));
+    }
+
+    #[test]
+    fn replicas_stay_in_one_tier_even_if_another_has_more_room() {
+        let free = |node, name, bytes| PoolView { free_bytes: Some(bytes), ..pool(node, name) };
+        let pools = [free("n1", "fast", 9), free("n1", "slow", 8), free("n2", "fast", 6), free("n2", "slow", 9)];
+        let of = |home| choose_pools(&pools, home).unwrap();
+        assert_eq!(["n1", "n2"].map(of), [["n1:fast", "n2:fast"], ["n2:slow", "n1:slow"]]);
     }
 }

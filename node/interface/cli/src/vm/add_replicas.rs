@@ -19,7 +19,7 @@ pub(super) async fn add_missing(client: &ApiClient, vm: &str) -> Result<(), CliE
         if nodes.len() >= 2 {
             continue;
         }
-        let place = choose_pool(volume, &nodes, &pools, &plan).ok_or_else(|| no_space_error(volume))?;
+        let place = choose_pool(volume, &pools, &plan).ok_or_else(|| no_space_error(volume))?;
         for pool in pools.iter_mut().filter(|pool| pool.place == place) {
             pool.free_bytes = pool.free_bytes.map(|free| free - volume.size_bytes);
         }
@@ -35,14 +35,10 @@ pub(super) async fn add_missing(client: &ApiClient, vm: &str) -> Result<(), CliE
     Ok(())
 }
 
-/// The pool for another replica of a volume that is on `nodes`. `plan` has the volumes and pools chosen so far.
-fn choose_pool(
-    volume: &VolumeView,
-    nodes: &BTreeSet<String>,
-    pools: &[PoolView],
-    plan: &[(String, String)],
-) -> Option<String> {
-    let taken: Vec<&PoolView> = pools.iter().filter(|pool| nodes.contains(&pool.node)).collect();
+/// The pool for another replica of a volume. `plan` has the volumes and pools chosen so far.
+fn choose_pool(volume: &VolumeView, pools: &[PoolView], plan: &[(String, String)]) -> Option<String> {
+    let has_replica = |pool: &&PoolView| volume.replicas.iter().any(|replica| replica.place == pool.place);
+    let taken: Vec<&PoolView> = pools.iter().filter(has_replica).collect();
     let fitting = || pools.iter().filter(|pool| pool.free_bytes >= Some(volume.size_bytes));
 
     // The VM can only restart on a node that has all of its volumes, so a pool that is already chosen is preferred.
