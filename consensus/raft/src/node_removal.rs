@@ -103,6 +103,7 @@ impl Consensus {
             | Command::RecycleBin(_)
             | Command::Image(_)
             | Command::ChangeSettings { .. }
+            | Command::SetDefaultPool { .. }
             | Command::SetRack { .. }
             | Command::SetMemoryBudget { .. }
             | Command::SetLink { .. }

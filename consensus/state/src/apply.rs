@@ -523,6 +523,7 @@ impl LogEntryApplier<'_> {
             Command::LabelNode { node, labels } => self.label_node(*node, labels),
             Command::DrainNode { node, drain } => self.drain_node(*node, drain.as_ref()),
             Command::ChangeSettings { rebuild, auto_balance } => self.change_settings(*rebuild, *auto_balance),
+            Command::SetDefaultPool { name } => self.set_default_pool(name.as_deref()),
             Command::SetMemoryBudget { node, mib } => self.set_memory_budget(*node, *mib),
             Command::SetRack { node, rack } => self.set_rack(*node, rack.as_deref()),
             Command::SetLink { node, number, link } => self.set_link(*node, *number, link.as_ref()),

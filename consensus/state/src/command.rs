@@ -243,6 +243,11 @@ pub enum Command {
         /// Whether the hosts are balanced automatically.
         auto_balance: Option<bool>,
     },
+    /// Set the name of the pools that new volumes use by default.
+    SetDefaultPool {
+        /// `None`: any pool.
+        name: Option<String>,
+    },
     /// Put a node into a rack.
     SetRack {
         node: NodeId,

@@ -154,6 +154,14 @@ pub const MEMORY_BUDGETS_SINCE: u32 = 8;
 pub const COPY_PORTS_SINCE: u32 = 8;
 /// Daemons take part in the measurements of `node check --peer`.
 pub const PEER_CHECK_SINCE: u32 = 8;
+/// Hosts keep copies of each other's usage history.
+pub const USAGE_HISTORY_SINCE: u32 = 8;
+/// A VM can be cloned in one step, and its volumes can be held for that.
+pub const VM_CLONES_SINCE: u32 = 8;
+/// The cluster can have a default pool.
+pub const DEFAULT_POOL_SINCE: u32 = 8;
+/// The old replica of a finished storage migration leaves the in-sync set without an event.
+pub const QUIET_MIGRATIONS_SINCE: u32 = 8;
 
 impl Command {
     /// The cluster level that this entry needs: the first at which every daemon understands it. The entry is refused
@@ -181,6 +189,7 @@ impl Command {
             Self::ReportUplinks { present, .. } if !present.is_empty() => UPLINK_INVENTORY_SINCE,
             Self::ReportCrash { .. } | Self::ReportEntryDrop { .. } => CRASH_RESCUE_SINCE,
             Self::SetMemoryBudget { .. } => MEMORY_BUDGETS_SINCE,
+            Self::SetDefaultPool { .. } => DEFAULT_POOL_SINCE,
             Self::RewindVolumes { .. } => REWINDS_SINCE,
             Self::RecordAvailability { .. } => AVAILABILITY_SINCE,
             Self::ChangeSettings { .. }
@@ -369,6 +378,7 @@ fn volume_command_level(command: &VolumeCommand) -> u32 {
         VolumeCommand::SetSerial { .. } => SERIALS_SINCE,
         // Two purposes of a hold are newer than the command itself, so their arms come before its general one.
         VolumeCommand::HoldVolume { purpose: VolumeHoldPurpose::Backup, .. } => BACKUPS_SINCE,
+        VolumeCommand::HoldVolume { purpose: VolumeHoldPurpose::Clone, .. } => VM_CLONES_SINCE,
         VolumeCommand::BeginRebuild { .. }
         | VolumeCommand::AbortRebuild { .. }
         | VolumeCommand::SetReplicaCount { .. }

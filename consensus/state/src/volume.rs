@@ -19,6 +19,7 @@
 use alloc::{
     boxed::Box,
     collections::{BTreeMap, BTreeSet},
+    format,
     string::String,
 };
 
@@ -198,6 +199,8 @@ pub enum VolumeHoldPurpose {
     Snapshot,
     /// The volume is read into a repository.
     Backup,
+    /// The volume is read into that of a new VM.
+    Clone,
 }
 
 impl VolumeHoldPurpose {
@@ -206,20 +209,27 @@ impl VolumeHoldPurpose {
     pub fn is_preemptible(self) -> bool {
         match self {
             Self::Copy | Self::Verify | Self::Backup => true,
-            Self::Import | Self::Export | Self::Snapshot => false,
+            Self::Import | Self::Export | Self::Snapshot | Self::Clone => false,
         }
     }
 
     /// The activity, for messages: `n1 is importing it`.
     #[must_use]
-    pub fn activity(self) -> &'static str {
+    pub fn activity(self) -> String {
+        self.activity_on("it")
+    }
+
+    /// The same with an object, such as `volume data`.
+    #[must_use]
+    pub fn activity_on(self, object: &str) -> String {
         match self {
-            Self::Import => "importing it",
-            Self::Export => "exporting it",
-            Self::Copy => "resyncing one of its replicas",
-            Self::Verify => "verifying it",
-            Self::Snapshot => "taking a snapshot of it",
-            Self::Backup => "backing it up",
+            Self::Import => format!("importing {object}"),
+            Self::Export => format!("exporting {object}"),
+            Self::Copy => "resyncing one of its replicas".into(),
+            Self::Verify => format!("verifying {object}"),
+            Self::Snapshot => format!("taking a snapshot of {object}"),
+            Self::Backup => format!("backing {object} up"),
+            Self::Clone => format!("cloning {object}"),
         }
     }
 }

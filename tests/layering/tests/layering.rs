@@ -40,9 +40,10 @@ replication: failpoints link memory state vm wire
 agent: api cgroup disk failpoints image link memory net qemu replication stamps state vm volume wire
 pools: disk failpoints link mirror raft stamps state volume wire
 healing: state
+history: api wire
 leader: healing raft state wire
 notify: api panics state
-daemon: agent api auth backup cloud-init disk failpoints healing http image leader link memory mirror net notify oidc panics pools qemu raft replication stamps state state-dir vm vnc volume wire
+daemon: agent api auth backup cloud-init disk failpoints healing history http image leader link memory mirror net notify oidc panics pools qemu raft replication stamps state state-dir vm vnc volume wire
 lab: cgroup
 probe: wire
 chaos: api http lab probe state vnc wire

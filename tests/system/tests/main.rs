@@ -68,6 +68,7 @@ mod unbootable_disk;
 mod upgrade;
 mod vlans;
 mod vm_cgroup;
+mod vm_clone;
 mod vm_create;
 mod vm_import;
 mod vm_stop;

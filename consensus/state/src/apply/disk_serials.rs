@@ -27,7 +27,13 @@ impl LogEntryApplier<'_> {
             self.check_serial_free(&self.vm(vm)?.spec, volume, serial)?;
         }
 
-        let text = format!("volume {} now has the serial number {serial}", volume.name);
+        // Readers would see the name of a volume in place of a serial number that is its ID.
+        let is_id = serial.strip_prefix("volume-").is_some_and(|number| number.parse::<u64>().is_ok());
+        let text = format!(
+            "volume {} now has the serial number {}{serial}",
+            volume.name,
+            if is_id { "of volume " } else { "" }
+        );
         self.volume_mut(id)?.serial = Some(serial.into());
         self.record_event(EventSubject::volume(id), text);
         Ok(ApplyOutcome::Done)

@@ -116,7 +116,7 @@ impl LogEntryApplier<'_> {
         // An import, export or snapshot cannot be interrupted, even if the volume's replicas are elsewhere.
         let is_used_by_node = |volume: &&Volume| self.blocking_hold(volume).is_some_and(|hold| hold.owner.node == node);
         let volume = self.state.volumes.values().find(is_used_by_node)?;
-        let activity = volume.hold.map_or("working on it", |hold| hold.purpose.activity());
+        let activity = volume.hold.map_or("working on it".into(), |hold| hold.purpose.activity());
         Some(format!("it is using volume {}: {activity}; wait for that to finish", volume.name))
     }
 

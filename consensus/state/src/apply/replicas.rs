@@ -9,12 +9,12 @@ use alloc::{format, string::String};
 use super::{ApplyResult, EventSubject, LogEntryApplier, require_operator};
 use crate::{
     command::{ApplyOutcome, Refusal},
-    feature_level::{HEALING_SINCE, STABLE_REPLICAS_SINCE},
+    feature_level::{HEALING_SINCE, QUIET_MIGRATIONS_SINCE, STABLE_REPLICAS_SINCE},
     frozen_reason_texts::LEFT_SET,
     id::{Generation, PoolId, ReplicaId, VolumeId},
     limits::{FAILURE_REASON_MAX, REPLICAS_MAX},
     text_sanitizing::clip,
-    volume::{Replica, Volume},
+    volume::{Replica, StorageMigration, Volume},
 };
 
 impl LogEntryApplier<'_> {
@@ -203,12 +203,19 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::wrong_volume_state(volume, why));
         }
 
+        // The end of a healthy storage migration is no failure, and has an event of its own.
+        let is_due = |(moving, until): (StorageMigration, u64)| moving.from == replica && until <= self.proposal.at;
+        let is_planned =
+            self.state.level >= QUIET_MIGRATIONS_SINCE && self.state.old_replica_kept_until(volume).is_some_and(is_due);
+
         // The version rises even for a replica outside the set, so that a `JoinSet` still in flight is refused.
         let version = self.volume_mut(id)?.change_in_sync_set(|set| {
             set.remove(&replica);
         });
         if is_member {
             self.restart_degraded_since(id, replica);
+        }
+        if is_member && !is_planned {
             self.record_replica_event(id, replica, |location, volume| {
                 format!("the replica of volume {volume} in {location} {LEFT_SET}: {why}")
             });

@@ -12,6 +12,7 @@ use crate::{
     settings::RebuildPolicy,
     text_sanitizing::{duration, sanitize},
     validation::check_address,
+    validation::check_name,
 };
 
 impl LogEntryApplier<'_> {
@@ -44,6 +45,28 @@ impl LogEntryApplier<'_> {
                 EventSubject::default(),
                 format!("automatic balancing is {}", if on { "on" } else { "off" }),
             );
+        }
+        Ok(ApplyOutcome::Done)
+    }
+
+    pub(super) fn set_default_pool(&mut self, name: Option<&str>) -> ApplyResult {
+        if let Some(name) = name {
+            check_name("default pool", name)?;
+            if self.state.pools.values().all(|pool| pool.name != name) {
+                return Err(Refusal::invalid(
+                    "default pool",
+                    format!("no node has a pool {name}; see `pollux pool list`"),
+                ));
+            }
+        }
+
+        if self.state.settings.default_pool.as_deref() != name {
+            self.state.settings.default_pool = name.map(Into::into);
+            let text = match name {
+                Some(name) => format!("new volumes now use the pools named {name} by default"),
+                None => "the cluster no longer has a default pool".into(),
+            };
+            self.record_event(EventSubject::default(), text);
         }
         Ok(ApplyOutcome::Done)
     }

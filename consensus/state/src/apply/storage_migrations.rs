@@ -7,6 +7,7 @@ use alloc::format;
 
 use super::{ApplyResult, EventSubject, LogEntryApplier, migrations::check_bandwidth};
 use crate::{
+    ClusterState, UnixMs,
     command::{ApplyOutcome, Refusal, ReplicaDigestComparison},
     id::{Generation, OpId, PoolId, ReplicaId, VolumeId},
     limits::OLD_REPLICA_RETENTION_MS_MAX,
@@ -14,6 +15,29 @@ use crate::{
     text_sanitizing::sanitize,
     volume::{StorageMigration, StorageMigrationStage, Volume, VolumeMoveRetention},
 };
+
+impl ClusterState {
+    /// A volume's migration, and the time until which its old replica is kept, if known. A VM migration keeps the old
+    /// replica until it has ended.
+    #[must_use]
+    pub fn old_replica_kept_until(&self, volume: &Volume) -> Option<(StorageMigration, UnixMs)> {
+        let moving = volume.migration?;
+        let Some(StorageMigrationStage::VerifiedCopy { since }) = volume.migration_stage() else { return None };
+        let operation = self.operations.get(&moving.op)?;
+        let retention_ms = match &operation.kind {
+            OperationKind::MigrateVolume { retention_ms, .. } => *retention_ms,
+            // A failed migration returns its volumes in the same way.
+            OperationKind::Migrate { .. } if operation.ended.is_some() => 0,
+            OperationKind::Migrate { .. }
+            | OperationKind::Drain { .. }
+            | OperationKind::Rebuild { .. }
+            | OperationKind::Balance => return None,
+        };
+        // `since` is by another host's clock, which may have been ahead.
+        let until = if retention_ms == 0 { 0 } else { since.saturating_add(retention_ms) };
+        Some((moving, until))
+    }
+}
 
 impl LogEntryApplier<'_> {
     /// Starts replacing the replica `from` by a new one in `pool`. The old one stays until the new one is in sync and
@@ -105,7 +129,7 @@ impl LogEntryApplier<'_> {
                 // This marks the copy as verified, and starts the time for which the old replica is kept.
                 let kept = VolumeMoveRetention { since: self.proposal.at, report: *report };
                 self.volume_mut(id)?.migration = Some(StorageMigration { verified: Some(kept), ..moving });
-                format!("volume {name} has migrated to {new}; the replica in {old} is kept for now")
+                format!("the copy of volume {name} in {new} is verified, and identical to that in {old}")
             }
             ReplicaDigestComparison::Different(mismatch) => {
                 let reason = format!("the copy in {new} is not equal to what it was copied from: {mismatch}");

@@ -57,7 +57,7 @@ impl LogEntryApplier<'_> {
         let name = volume.name.clone();
         // Resyncs, verifications and backups block nobody, so they get no event.
         if !purpose.is_preemptible() {
-            let text = format!("{} holds volume {name}: it is {}", self.node_name(owner.node), purpose.activity());
+            let text = format!("{} is {}", self.node_name(owner.node), purpose.activity_on(&format!("volume {name}")));
             self.record_event(
                 EventSubject { node: Some(owner.node), volume: Some(id), ..EventSubject::default() },
                 text,
@@ -77,7 +77,10 @@ impl LogEntryApplier<'_> {
                 self.check_unattached(volume)?;
             }
             // These copy the content, so it must not be an unfinished import or snapshot.
-            VolumeHoldPurpose::Export | VolumeHoldPurpose::Snapshot | VolumeHoldPurpose::Backup => {
+            VolumeHoldPurpose::Export
+            | VolumeHoldPurpose::Snapshot
+            | VolumeHoldPurpose::Backup
+            | VolumeHoldPurpose::Clone => {
                 check_import_finished(volume)?;
                 check_snapshot_finished(volume)?;
             }
@@ -122,8 +125,8 @@ impl LogEntryApplier<'_> {
         let name = volume.name.clone();
         // Resyncs, verifications and backups block nobody, so they get no event.
         if !hold.purpose.is_preemptible() {
-            let how = if done { "has finished with" } else { "aborted its work on" };
-            let text = format!("{} {how} volume {name}: it was {}", self.node_name(by), hold.purpose.activity());
+            let how = if done { "has finished" } else { "has given up" };
+            let text = format!("{} {how} {}", self.node_name(by), hold.purpose.activity_on(&format!("volume {name}")));
             self.record_event(EventSubject { node: Some(by), volume: Some(id), ..EventSubject::default() }, text);
         }
         Ok(ApplyOutcome::NewGeneration(generation))

@@ -279,6 +279,7 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
             unchecked: vec!["n2".into()],
             operator: Some("ada".into()),
         },
+        Command::SetDefaultPool { name: Some("fast".into()) },
     ];
     let number = |(at, command): (usize, Command)| Proposal {
         user: None,

@@ -264,6 +264,7 @@ impl StateMachineProptestDriver {
                 let generation = known.map(|volume| volume.generation).unwrap_or_default();
                 VolumeCommand::ReportMismatch { volume, generation, version, replicas }.into()
             }
+            6 if action.one_in(2) => Command::SetDefaultPool { name: action.one_in(3).then(|| "fast".into()) },
             6 => {
                 let rebuild = Some(RebuildPolicy::After(u64::from(action.variant) * 1_000));
                 Command::ChangeSettings { rebuild, auto_balance: Some(odd) }

@@ -8,7 +8,7 @@ fn holder_is_the_writer_until_release() {
     let mut cluster = ClusterStateFixture::with_data();
     assert_eq!(cluster.accept(N2, hold(0, 1, Import)), ApplyOutcome::NewGeneration(Generation(1)));
     assert_eq!(cluster.writer(), Some(daemon(N2, 1)));
-    assert_eq!(cluster.last_event(), "n2 holds volume data: it is importing it");
+    assert_eq!(cluster.last_event(), "n2 is importing volume data");
     cluster.accept(N2, leave(R1, 1, 1));
     assert!(matches!(cluster.refuse(N1, drop_hold(1)), Refusal::NotTheWriter { .. }));
     assert!(matches!(cluster.refuse(N2, drop_hold(0)), Refusal::StaleVolumeGeneration { .. }));
@@ -107,7 +107,7 @@ fn partial_import_cannot_be_attached() {
     let ends: [&dyn Fn(&mut ClusterStateFixture); 2] = [
         &|cluster| {
             cluster.accept(N2, give_up.clone());
-            assert_eq!(cluster.last_event(), "n2 aborted its work on volume data: it was importing it");
+            assert_eq!(cluster.last_event(), "n2 has given up importing volume data");
         },
         // Its daemon restarts, and another node resyncs meanwhile, which does not complete the import.
         &|cluster| {
@@ -128,7 +128,7 @@ fn partial_import_cannot_be_attached() {
         let incarnation = cluster.state.nodes[&N2].incarnation.0;
         cluster.accept(N2, hold(generation, incarnation, Import));
         cluster.accept(N2, drop_hold(generation + 1));
-        assert_eq!(cluster.last_event(), "n2 has finished with volume data: it was importing it");
+        assert_eq!(cluster.last_event(), "n2 has finished importing volume data");
         cluster.accept(N1, attach(generation + 2));
     }
 }

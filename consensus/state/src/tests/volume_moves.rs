@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::{
+    feature_level::LEVEL,
     limits::{BANDWIDTH, OLD_REPLICA_RETENTION_MS_MAX},
     volume::StorageMigrationStage,
 };
@@ -35,7 +36,10 @@ fn old_replica_is_removed_last() {
 
     cluster.accept(N1, equal(op, 2, 3));
     assert_eq!(cluster.data().migration_stage(), Some(StorageMigrationStage::VerifiedCopy { since: NOON }));
-    assert_eq!(cluster.last_event(), "volume data has migrated to n3:fast; the replica in n1:fast is kept for now");
+    assert_eq!(
+        cluster.last_event(),
+        "the copy of volume data in n3:fast is verified, and identical to that in n1:fast"
+    );
     assert_volume(&cluster.refuse(N1, equal(op, 2, 3)), "compared already");
 
     // The leader decides when the retention time is over.
@@ -44,6 +48,24 @@ fn old_replica_is_removed_last() {
     assert_eq!(cluster.result(op), Some(&OperationResult::VolumeMoved(copy_report())));
     assert_eq!(cluster.last_event(), "volume data is now in n3:fast; the replica in n1:fast was removed");
     assert_volume(&cluster.refuse(N2, end_migration(op, 4)), "has ended, or is not a migration of this volume");
+}
+
+#[test]
+fn only_an_unplanned_exit_of_the_old_replica_is_an_event() {
+    let alarms = |(mut cluster, _): (ClusterStateFixture, OpId), replica, minutes_later: u64| {
+        // A restart of the daemons would interrupt the migration.
+        for node in [N1, N2, N3] {
+            cluster.state.nodes.get_mut(&node).unwrap().capabilities = HostCapabilities::default().with_level(LEVEL);
+        }
+        cluster.state.level = LEVEL;
+        cluster.now += minutes_later * 60_000;
+        cluster.accept(N1, leave(replica, 2, 3));
+        crate::frozen_reason_texts::is_replica_dropped(cluster.last_event())
+    };
+    assert!(!alarms(verified(), R1, 10));
+    assert!(alarms(verified(), R1, 9), "the old replica is still kept");
+    assert!(alarms(verified(), R2, 10));
+    assert!(alarms(comparing(), R1, 10));
 }
 
 #[test]

@@ -249,7 +249,7 @@ impl ApiClient {
             path = with_query(&path, &format!("after={after}"));
         }
         if let Some(vm) = vm {
-            path = with_query(&path, &format!("vm={}", segment(vm)));
+            path = with_query(&path, &format!("vm={}&with_volumes=true", segment(vm)));
         }
         parse(&self.call(HttpClientRequest::new(Method::GET, path).waiting(wait)).await?)
     }

@@ -107,6 +107,8 @@ macro_rules! verbs {
                 Operator Create POST "/v1/uploads" begin_upload(): ReserveUploadRequest -> UploadedFileView, "Reserve space for an image upload";
                 Operator Start POST "/v1/installations" install_vm(): InstallVm -> ImportExportJobView, "Create a VM with an empty disk and an installer";
                 Viewer LocalWatch GET "/v1/transfers/{id}" transfer/transfer_after(id) -> ImportExportJobView, "One import or export";
+                Operator Start POST "/v1/vms/{name}/clone" clone_vm(name): CloneVm -> ImportExportJobView, "Clone a VM, even while it runs";
+                Viewer LocalWatch GET "/v1/nodes/{name}/transfers/{id}" node_transfer/node_transfer_after(name, id) -> ImportExportJobView, "One import, export or clone on any node";
                 Admin Start POST "/v1/volumes/{name}/verify" verify_volume(name): VerifyVolume -> VerificationView, "Compare the replicas of a volume";
                 Viewer LocalWatch GET "/v1/verifications/{node}/{id}" verification/verification_after(node, id) -> VerificationView, "One comparison";
             }
@@ -188,6 +190,8 @@ macro_rules! verbs {
                 Viewer LocalRead GET "/v1/usage" usage() -> UsageView, "Latest usage of all hosts and VMs";
                 Viewer LocalRead GET "/v1/nodes/{name}/usage" node_usage(name) -> Vec<ResourceUsageSample>, "Usage of a host in the last hour, oldest first";
                 Viewer LocalRead GET "/v1/vms/{name}/usage" vm_usage(name) -> Vec<ResourceUsageSample>, "Usage of a VM in the last hour, oldest first";
+                Viewer LocalRead GET "/v1/nodes/{name}/history/{range}" node_history(name, range) -> UsageHistoryView, "Usage and events of a host in the last `hour`, `day`, `week` or `month`";
+                Viewer LocalRead GET "/v1/vms/{name}/history/{range}" vm_history(name, range) -> UsageHistoryView, "Usage and events of a VM in the last `hour`, `day`, `week` or `month`";
             }
 
             "Remote users."
@@ -243,7 +247,7 @@ pub(crate) mod types {
     pub(crate) use pollux_api::{
         AbortChaosRequest, AcceptStaleReplicaRequest, AddImage, AddNodeLink, AddNotifyChannel, AddPool, AddReplica,
         AddRepository, AddUser, AllowFaults, ApplyVm, AttachVolume, BackupDetailView, BackupJobView, BackupTaskView,
-        BackupView, BalanceVmsRequest, BulkAction, BulkResult, ChaosView, CloneSnapshot, ClusterSettingsView,
+        BackupView, BalanceVmsRequest, BulkAction, BulkResult, ChaosView, CloneSnapshot, CloneVm, ClusterSettingsView,
         ClusterShutdownView, ClusterView, ConfirmRepositoryKey, CreateBackup, CreateBackupJob, CreateNic, CreateVm,
         CreateVolume, DrainNode, DrainPlan, EjectIso, ExportVolume, FailoverDrillRequest, FaultForecast, FaultView,
         GrantGroupRole, GrowVm, GrowVolume, HealingView, ImageView, ImportExportJobView, ImportImage, ImportMachine,
@@ -256,7 +260,7 @@ pub(crate) mod types {
         SetBackupJob, SetClusterSettings, SetHaRestartMode, SetMemoryBudget, SetNodeLabelsRequest, SetNodeRack,
         SetOidcProvider, SetQuota, SetRepository, SetUserRole, SetVm, SetVmAffinity, SetVmProtectionRequest, SetVolume,
         SingleSignOnView, SnapshotCloneResultView, SnapshotRef, SnapshotView, StartVm, StopVm, TakeBack, Undelete,
-        UploadedFileView, UsageView, UserView, VerificationView, VerifyRepository, VerifyVolume, VmDefinition,
-        VmFromImage, VmPlan, VmView, VolumeFromImage, VolumeView,
+        UploadedFileView, UsageHistoryView, UsageView, UserView, VerificationView, VerifyRepository, VerifyVolume,
+        VmDefinition, VmFromImage, VmPlan, VmView, VolumeFromImage, VolumeView,
     };
 }

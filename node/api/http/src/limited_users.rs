@@ -29,7 +29,7 @@ const CLOSED_BELOW_PREFIXES: [&str; 5] = [
     "/v1/volumes/{name}/verify",
 ];
 
-const OPEN_ROUTES: [(&str, &str); 24] = [
+const OPEN_ROUTES: [(&str, &str); 26] = [
     ("GET", "/v1/access"),
     ("GET", "/v1/openapi.json"),
     ("GET", "/v1/cluster"),
@@ -37,6 +37,8 @@ const OPEN_ROUTES: [(&str, &str); 24] = [
     ("GET", "/v1/nodes"),
     ("GET", "/v1/nodes/{name}"),
     ("GET", "/v1/nodes/{name}/usage"),
+    ("GET", "/v1/nodes/{name}/history/{range}"),
+    ("GET", "/v1/nodes/{name}/transfers/{id}"),
     ("GET", "/v1/usage"),
     ("GET", "/v1/pools"),
     ("GET", "/v1/quotas"),

@@ -37,7 +37,7 @@ pub struct ImportVolume {
     /// volume can be used.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<String>,
-    /// One replica in each of these pools (`NODE:POOL`), one to three.
+    /// One replica in each of these pools (`NODE:POOL`), at most three; if empty, as for a new volume.
     pub pools: Vec<String>,
     /// Size of the volume in bytes; by default the size of the disk in the image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -118,21 +118,26 @@ pub enum TransferKind {
     Import,
     /// From a volume into a file.
     Export,
+    /// From the volumes of a VM into those of a new one.
+    Clone,
 }
 
-/// An import or an export. It runs on one node, and starts over if that node's daemon is restarted.
+/// An import, an export or a clone. It runs on one node, and starts over if that node's daemon is restarted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename = "TransferView")]
 pub struct ImportExportJobView {
     /// Its number on that node.
     pub id: u64,
+    /// That node, for a clone: it runs where the original does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
     /// Direction.
     pub kind: TransferKind,
     pub volume: String,
     /// The VM that is created from the image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vm: Option<String>,
-    /// The file.
+    /// The file, or the VM that is cloned.
     pub path: String,
     /// `preparing`, `copying`, `comparing`, `ended`. A new VM adds `creating` before the end; incremental files add
     /// `applying` and another `comparing`; a compressed file adds `unpacking`.

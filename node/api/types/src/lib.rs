@@ -57,7 +57,9 @@ pub mod size;
 mod snapshot;
 mod streamed_import;
 mod update_requests;
+mod usage_history;
 mod vm;
+mod vm_clone;
 mod vm_definition;
 pub mod vm_file;
 mod vm_limits;
@@ -146,10 +148,12 @@ pub use single_sign_on::{
 pub use snapshot::{CloneSnapshot, SnapshotCloneResultView, SnapshotMemberVolume, SnapshotRef, SnapshotView};
 pub use streamed_import::{ImportImage, ImportMachine, StreamedDisk};
 pub use update_requests::{AcceptStaleReplicaRequest, GrowVm, RenameVolume, RestartVm, SetVolume};
+pub use usage_history::{Bottleneck, HistoryRange, UsageHistoryView, WaitCause};
 pub use vm::{
     DeleteVm, Desired, NicView, ReleaseLostVmRequest, StartVm, StopVm, TakeBack, VmOwnershipPhaseView, VmRunStateView,
     VmSerialConsoleLog, VmView,
 };
+pub use vm_clone::CloneVm;
 pub use vm_definition::{ApplyVm, PlanDevices, PlanVm, SettingChange, VmDefinition, VmPlan};
 pub use vm_limits::VmLimits;
 pub use vm_setting_values::{CreateNic, DiskBus, Firmware, GuestWatchdogAction, NicModel, VmPlacementPriority};

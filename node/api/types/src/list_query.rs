@@ -93,6 +93,8 @@ pub struct EventsQuery {
     pub limit: Option<NonZeroUsize>,
     /// Only events of this VM.
     pub vm: Option<String>,
+    /// With `vm`, also those of its present volumes.
+    pub with_volumes: bool,
     /// Only events of this node.
     pub node: Option<String>,
     /// Only events whose text or user contains each of these words, in any letter case.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Blocker, EventView, OperationView, Problem, VmView};
+use crate::{Blocker, Bottleneck, EventView, OperationView, Problem, VmView};
 
 /// Number of recent events in the response.
 pub const RECENT_EVENTS_MAX: usize = 5;
@@ -26,6 +26,12 @@ pub struct PlacementExplanationView {
     /// What the cluster is doing by itself for the VM and its volumes, or is about to do.
     #[serde(default)]
     pub healing: Vec<crate::HealingTaskView>,
+    /// What its guest waited for most in the last five minutes; `null` if no wait reached 5 % of the time.
+    #[serde(default)]
+    pub recent_wait: Option<Bottleneck>,
+    /// The same for its worst minute in the last 24 hours.
+    #[serde(default)]
+    pub worst_wait: Option<Bottleneck>,
     /// Its recent events, oldest first.
     pub lately: Vec<EventView>,
 }

@@ -46,6 +46,9 @@ pub struct PoolView {
     /// True if its file system can take snapshots, as XFS and btrfs can. Absent while that is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub supports_snapshots: Option<bool>,
+    /// True if it has the name of the cluster's default pool.
+    #[serde(default)]
+    pub is_default: bool,
 }
 
 impl PoolView {
@@ -62,12 +65,20 @@ impl PoolView {
 
     /// The best usable pool for another replica of a volume that has replicas in `taken`: on another node and, if
     /// possible, in another rack. Next it should have the name of one of those, since a name stands for a storage tier.
+    /// The cluster's default pools come before all others, unless the volume is in another pool already.
     pub fn best_beside<'a>(pools: impl IntoIterator<Item = &'a Self>, taken: &[&Self]) -> Option<&'a Self> {
         let usable = |pool: &&Self| pool.state == PoolState::Ready && taken.iter().all(|other| other.node != pool.node);
         let shares_rack = |pool: &Self| pool.rack.is_some() && taken.iter().any(|other| other.rack == pool.rack);
         let has_other_name = |pool: &Self| taken.iter().all(|other| other.name != pool.name);
+        let leaves_default = |pool: &Self| !pool.is_default && taken.iter().all(|other| other.is_default);
         pools.into_iter().filter(usable).min_by_key(|pool| {
-            (shares_rack(pool), has_other_name(pool), std::cmp::Reverse(pool.placement_score()), &pool.place)
+            (
+                leaves_default(pool),
+                shares_rack(pool),
+                has_other_name(pool),
+                std::cmp::Reverse(pool.placement_score()),
+                &pool.place,
+            )
         })
     }
 }

@@ -12,6 +12,9 @@ pub struct ResourceUsageSample {
     pub at: u64,
     /// Utilisation of all its CPUs. A VM's figure includes QEMU's overhead, so it may exceed 100.
     pub cpu_percent: f64,
+    /// Share of the time for which a vCPU was ready to run, but waited for a core. For a host, the mean of its VMs.
+    #[serde(default)]
+    pub cpu_wait_percent: f64,
     /// For a VM, the memory that its guest has ever written; for a host, all memory that is not available.
     pub memory_bytes: u64,
     /// Disk read rate.
@@ -22,10 +25,24 @@ pub struct ResourceUsageSample {
     pub requests_per_s: f64,
     /// Average disk latency in microseconds; `null`: there were no requests.
     pub wait_us: Option<u64>,
+    /// The part of `wait_us` that replicas on other hosts took. Each request counts for the replica that answered last.
+    #[serde(default)]
+    pub replica_wait_us: u64,
+    /// The part of `wait_us` on the link to those replicas. The rest is the local disk's.
+    #[serde(default)]
+    pub link_wait_us: u64,
     /// Network receive rate.
     pub received_bytes_per_s: u64,
     /// Network transmit rate.
     pub sent_bytes_per_s: u64,
+}
+
+impl ResourceUsageSample {
+    /// The part of the disk latency that the replica on the guest's own host took, in microseconds.
+    #[must_use]
+    pub fn local_wait_us(&self) -> u64 {
+        self.wait_us.unwrap_or(0).saturating_sub(self.replica_wait_us).saturating_sub(self.link_wait_us)
+    }
 }
 
 /// The latest figures. Omits unresponsive hosts, and VMs that are not running or have just arrived on their host.

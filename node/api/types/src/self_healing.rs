@@ -17,6 +17,9 @@ pub struct SetClusterSettings {
     /// Whether the cluster balances its hosts by itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auto_balance: Option<bool>,
+    /// The name of the pools that new volumes use unless a request names others; empty: any pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub default_pool: Option<String>,
 }
 
 /// The cluster's settings.
@@ -28,6 +31,9 @@ pub struct ClusterSettingsView {
     pub rebuild_after_s: Option<u64>,
     /// True if the cluster balances its hosts by itself.
     pub auto_balance: bool,
+    /// The name of the pools that new volumes use by default; `null`: any pool.
+    #[serde(default)]
+    pub default_pool: Option<String>,
     /// Whether healing is paused.
     pub healing: HealingView,
     /// Names of the notification channels.

@@ -52,6 +52,8 @@ pub struct GuestResourceUsage {
     pub pid: i32,
     /// CPU time of its threads.
     pub cpu_time: Duration,
+    /// The mean time for which its vCPUs have waited for a core.
+    pub cpu_wait: Duration,
     /// Guest memory that is allocated on the host.
     pub memory_bytes: u64,
     /// The traffic of the disks that it has now.

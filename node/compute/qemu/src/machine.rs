@@ -30,7 +30,7 @@ use crate::{
     QemuSpawner, QmpClient, QmpError, QmpEvent, SerialConsole, VirtioOptions,
     child_process::QemuControlSockets,
     device_checkpoint::DeviceCheckpointState,
-    vcpu_stats::VcpuStats,
+    vcpu_stats::{VcpuStats, mean_run_delay},
     vcpu_throttle::{CgroupThrottleError, VcpuThrottle},
     video_memory::VideoMemory,
     vnc_connection::{LockstepScreenGate, VncConnection},
@@ -183,6 +183,8 @@ pub struct QemuMachine {
     pub(crate) disk_queues: Option<u32>,
     /// Notified when a device is removed.
     pub(crate) device_deleted: Notify,
+    /// The threads of the vCPUs, as QEMU last listed them.
+    known_vcpu_threads: parking_lot::Mutex<Vec<i32>>,
     /// Set while the guest is slowed down.
     throttle: Mutex<Option<VcpuThrottle>>,
     /// Held during each save or load of device state.
@@ -231,7 +233,7 @@ impl QemuMachine {
             }
         }
 
-        Ok(Self {
+        let machine = Self {
             screen_gate: LockstepScreenGate::default(),
             video,
             child,
@@ -242,11 +244,16 @@ impl QemuMachine {
             virtio,
             disk_queues,
             device_deleted: Notify::new(),
+            known_vcpu_threads: parking_lot::Mutex::default(),
             throttle: Mutex::new(None),
             state_lock: Mutex::new(()),
             save_pending: false.into(),
             checkpoints: Mutex::default(),
-        })
+        };
+        if let Err(why) = machine.vcpu_threads().await {
+            tracing::info!(vm = name, %why, "the time that the guest waits for a core will not be measured");
+        }
+        Ok(machine)
     }
 
     /// The VM's name, as it appears in messages and in the process title.
@@ -370,12 +377,19 @@ impl QemuMachine {
         Ok(VcpuStats::open(self.child.pid(), &threads)?)
     }
 
+    /// The mean time for which its vCPUs have waited for a core. It needs no answer from QEMU, which may hang.
+    #[must_use]
+    pub fn vcpu_wait(&self) -> Duration {
+        mean_run_delay(self.child.pid(), &self.known_vcpu_threads.lock())
+    }
+
     /// The threads of the guest's vCPUs, each once: emulated vCPUs share one.
     async fn vcpu_threads(&self) -> Result<Vec<i32>, QmpError> {
         let reply = self.qmp.execute("query-cpus-fast", json!({}), REPLY_TIMEOUT).await?;
         let threads = reply.as_array().into_iter().flatten().filter_map(|cpu| cpu["thread-id"].as_i64());
         let mut threads: Vec<i32> = threads.filter_map(|thread| i32::try_from(thread).ok()).collect();
         threads.dedup();
+        self.known_vcpu_threads.lock().clone_from(&threads);
         Ok(threads)
     }
 

@@ -63,6 +63,16 @@ impl VcpuStats {
     }
 }
 
+/// The mean time for which these threads of process `pid` have been ready to run without running.
+pub(crate) fn mean_run_delay(pid: i32, threads: &[i32]) -> Duration {
+    let run_delay = |thread: &i32| {
+        let text = read(&File::open(format!("/proc/{pid}/task/{thread}/schedstat")).ok()?)?;
+        text.split_whitespace().nth(1)?.parse::<u64>().ok()
+    };
+    let total_ns: u64 = threads.iter().filter_map(run_delay).sum();
+    Duration::from_nanos(total_ns.checked_div(threads.len() as u64).unwrap_or(0))
+}
+
 fn read(file: &File) -> Option<String> {
     let mut text = [0; TEXT_BYTES];
     let length = file.read_at(&mut text, 0).ok()?;

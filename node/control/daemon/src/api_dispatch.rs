@@ -10,8 +10,8 @@ use bytes::Bytes;
 use futures::{future::BoxFuture, stream::BoxStream};
 use pollux_api::{
     AcceptStaleReplicaRequest, AddImage, AddNodeLink, AddPool, AddReplica, ApiError, ApplyVm, AttachVolume,
-    BalanceVmsRequest, BulkAction, BulkResult, ClusterSettingsView, ClusterShutdownView, ClusterView, CreateNic,
-    CreateVm, CreateVolume, DeleteVm, DeleteVolume, DrainNode, DrainPlan, EjectIso, EventsQuery, EventsView,
+    BalanceVmsRequest, BulkAction, BulkResult, CloneVm, ClusterSettingsView, ClusterShutdownView, ClusterView,
+    CreateNic, CreateVm, CreateVolume, DeleteVm, DeleteVolume, DrainNode, DrainPlan, EjectIso, EventsQuery, EventsView,
     ExportVolume, FailoverDrillRequest, GrowVm, GrowVolume, HealingView, ImageView, ImportExportJobView, ImportImage,
     ImportMachine, ImportVm, ImportVolume, InsertIso, InstallVm, JoinTokenRequest, JoinTokenView, ListQuery,
     LoadBalancePlanView, LockstepPreflight, MigrateVm, MoveVolume, NodeView, OperationView, PeerCheckView,
@@ -235,8 +235,9 @@ impl Cluster for Daemon {
         self.vms.preflight_vm(name, request)
     }
 
-    fn why_vm(&self, name: &str) -> impl Future<Output = Result<PlacementExplanationView, ApiError>> {
-        self.vms.why_vm(name)
+    async fn why_vm(&self, name: &str) -> Result<PlacementExplanationView, ApiError> {
+        let why = Box::pin(self.vms.why_vm(name)).await?;
+        Ok(self.monitoring.add_waits(why).await)
     }
 
     fn take_back_vm(&self, name: &str, request: TakeBack) -> impl Future<Output = Result<VmView, ApiError>> {
@@ -520,6 +521,14 @@ impl Storage for Daemon {
 
     fn transfer(&self, id: &str) -> impl Future<Output = Result<ImportExportJobView, ApiError>> {
         self.transfers.transfer(id)
+    }
+
+    fn clone_vm(&self, name: &str, request: CloneVm) -> impl Future<Output = Result<ImportExportJobView, ApiError>> {
+        self.transfers.request_clone(name, request)
+    }
+
+    fn node_transfer(&self, name: &str, id: &str) -> impl Future<Output = Result<ImportExportJobView, ApiError>> {
+        self.transfers.node_transfer(name, id)
     }
 
     fn verify_volume(

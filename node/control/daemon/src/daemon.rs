@@ -144,8 +144,16 @@ impl Daemon {
             vms: vms.clone(),
             creation: creation.clone(),
         });
+        let snapshots = Arc::new(SnapshotService {
+            cluster: cluster.clone(),
+            peers: peers.clone(),
+            local: local.clone(),
+            vms: vms.clone(),
+        });
         let transfers = Arc::new(TransferService {
             cluster: cluster.clone(),
+            peers: peers.clone(),
+            snapshots: snapshots.clone(),
             local: local.clone(),
             volumes: volumes.clone(),
             vms: vms.clone(),
@@ -155,12 +163,6 @@ impl Daemon {
             jobs: Arc::default(),
             uploads,
             content_streams: Arc::default(),
-        });
-        let snapshots = Arc::new(SnapshotService {
-            cluster: cluster.clone(),
-            peers: peers.clone(),
-            local: local.clone(),
-            vms: vms.clone(),
         });
         let recycle_bin = Arc::new(RecycleBinService {
             cluster: cluster.clone(),
@@ -203,6 +205,7 @@ impl Daemon {
             volumes: volumes.clone(),
             prometheus: parts.prometheus,
             usage_history: Mutex::default(),
+            history: pollux_history::HistoryStore::new(dir.usage_history()),
         });
         let notifications = Arc::new(NotificationService {
             cluster: cluster.clone(),

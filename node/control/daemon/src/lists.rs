@@ -131,10 +131,16 @@ fn select_events(
     let limit = query.limit.map_or(usize::MAX, NonZeroUsize::get);
     let newest = query.before.map_or(state.last_event, |before| before.saturating_sub(1).min(state.last_event));
 
+    let is_of_its_volume = |event: &ClusterEvent| {
+        query.with_volumes
+            && event.volume.and_then(|id| state.volumes.get(&id)).is_some_and(|volume| volume.attached_vm == vm)
+    };
     let matching = state
         .events_after(after)
         .filter(|event| event.number <= newest)
-        .filter(|event| (node.is_none() || event.node == node) && (vm.is_none() || event.vm == vm))
+        .filter(|event| {
+            (node.is_none() || event.node == node) && (vm.is_none() || event.vm == vm || is_of_its_volume(event))
+        })
         .filter(|event| visibility::event(state, event))
         .map(view)
         .filter(|event| words.matches(|| format!("{} {}", event.text, event.user.as_deref().unwrap_or_default())));

@@ -8,7 +8,7 @@
 //!   notifications   --> monitoring, host secrets
 //!   monitoring      --> volumes, local guests, healing
 //!   access          --> CA key, host secrets
-//!   transfers       --> images, creation, VMs, volumes
+//!   transfers       --> snapshots, images, creation, VMs, volumes
 //!   images          --> creation, VMs, volumes
 //!   creation, backups, recycle bin, nodes
 //!                   --> VMs, volumes
@@ -34,6 +34,7 @@ use std::{
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
 use pollux_healing::uplinks::UplinkTracker;
+use pollux_history::HistoryStore;
 use pollux_image::QemuImg;
 use pollux_link::ClusterCa;
 use pollux_state::id::MacAddr;
@@ -144,21 +145,6 @@ pub(crate) struct ImageService {
     pub(crate) creation: Arc<CreationService>,
 }
 
-/// Imports, exports and uploads.
-#[derive(Clone)]
-pub(crate) struct TransferService {
-    pub(crate) cluster: Arc<ClusterHandle>,
-    pub(crate) local: Arc<LocalRuntime>,
-    pub(crate) volumes: Arc<VolumeService>,
-    pub(crate) vms: Arc<VmService>,
-    pub(crate) creation: Arc<CreationService>,
-    pub(crate) images: Arc<ImageService>,
-    pub(crate) image_tool: QemuImg,
-    pub(crate) jobs: Arc<ImportExportJobs>,
-    pub(crate) uploads: Arc<UploadedImageStore>,
-    pub(crate) content_streams: Arc<ContentStreams>,
-}
-
 /// Takes snapshots, rolls back to them, and clones them.
 #[derive(Clone)]
 pub(crate) struct SnapshotService {
@@ -166,6 +152,23 @@ pub(crate) struct SnapshotService {
     pub(crate) peers: Arc<PeerClient>,
     pub(crate) local: Arc<LocalRuntime>,
     pub(crate) vms: Arc<VmService>,
+}
+
+/// Imports, exports, uploads and clones of VMs.
+#[derive(Clone)]
+pub(crate) struct TransferService {
+    pub(crate) cluster: Arc<ClusterHandle>,
+    pub(crate) peers: Arc<PeerClient>,
+    pub(crate) local: Arc<LocalRuntime>,
+    pub(crate) volumes: Arc<VolumeService>,
+    pub(crate) vms: Arc<VmService>,
+    pub(crate) creation: Arc<CreationService>,
+    pub(crate) images: Arc<ImageService>,
+    pub(crate) snapshots: Arc<SnapshotService>,
+    pub(crate) image_tool: QemuImg,
+    pub(crate) jobs: Arc<ImportExportJobs>,
+    pub(crate) uploads: Arc<UploadedImageStore>,
+    pub(crate) content_streams: Arc<ContentStreams>,
 }
 
 /// Undeletes and purges deleted VMs and volumes.
@@ -219,6 +222,7 @@ pub(crate) struct MonitoringService {
     pub(crate) volumes: Arc<VolumeService>,
     pub(crate) prometheus: PrometheusHandle,
     pub(crate) usage_history: Mutex<UsageHistory>,
+    pub(crate) history: HistoryStore,
 }
 
 /// Notification channels, and the deliveries to them.

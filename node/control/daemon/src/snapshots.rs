@@ -203,7 +203,7 @@ impl SnapshotService {
     }
 
     /// Refuses a clone that would fail only after its volumes were created.
-    fn check_vm_clonable(&self, state: &ClusterState, vm: &Vm, clone_name: &str) -> Result<(), ApiError> {
+    pub(crate) fn check_vm_clonable(&self, state: &ClusterState, vm: &Vm, clone_name: &str) -> Result<(), ApiError> {
         if state.vm_named(clone_name).is_some() {
             return Err(ApiError::new(ErrorCode::AlreadyExists, format!("VM {clone_name} already exists"))
                 .vm(clone_name)
@@ -231,7 +231,11 @@ impl SnapshotService {
     }
 
     /// The reflink-capable pools on the nodes with these volumes' replicas. Each volume needs one.
-    async fn reflink_pools(&self, state: &ClusterState, volumes: &[&Volume]) -> Result<BTreeSet<PoolId>, ApiError> {
+    pub(crate) async fn reflink_pools(
+        &self,
+        state: &ClusterState,
+        volumes: &[&Volume],
+    ) -> Result<BTreeSet<PoolId>, ApiError> {
         let replicas = volumes.iter().flat_map(|volume| volume.replicas.values());
         let nodes: BTreeSet<NodeId> =
             replicas.filter_map(|replica| Some(state.pools.get(&replica.pool)?.node)).collect();
@@ -286,7 +290,7 @@ impl SnapshotService {
 
     /// Creates the cloned VM. If it has a cloud-init disk, it gets a new identity, and this returns the omitted
     /// configuration keys. With `full_config`, none are omitted.
-    async fn create_cloned_vm(
+    pub(crate) async fn create_cloned_vm(
         &self,
         original: &Vm,
         spec: VmSpec,
@@ -304,7 +308,7 @@ impl SnapshotService {
     }
 
     /// The same VM with the cloned disks and new MAC addresses.
-    fn clone_spec(&self, vm: &Vm, name: &str, volumes: &BTreeMap<VolumeId, VolumeId>) -> VmSpec {
+    pub(crate) fn clone_spec(&self, vm: &Vm, name: &str, volumes: &BTreeMap<VolumeId, VolumeId>) -> VmSpec {
         let disk = |disk: &AttachedDisk| Some(AttachedDisk { volume: *volumes.get(&disk.volume)?, ..disk.clone() });
         let nics: Vec<Nic> = vm.spec.nics.iter().map(|nic| Nic { mac: self.vms.new_mac(), ..nic.clone() }).collect();
 
@@ -335,7 +339,7 @@ fn subjects(of: &SnapshotRef) -> Subjects {
 }
 
 /// The VM, if any, and the volumes that the snapshot covers.
-fn resolve_target<'a>(
+pub(crate) fn resolve_target<'a>(
     state: &'a ClusterState,
     of: &SnapshotRef,
 ) -> Result<(Option<&'a Vm>, Vec<&'a Volume>), ApiError> {
@@ -385,7 +389,7 @@ fn find_parts<'a>(state: &'a ClusterState, of: &SnapshotRef) -> Result<Vec<&'a V
 }
 
 /// The snapshot of each of these volumes, all from the same instant.
-fn consistent_parts<'a>(
+pub(crate) fn consistent_parts<'a>(
     state: &'a ClusterState,
     of: &SnapshotRef,
     volumes: &[&Volume],

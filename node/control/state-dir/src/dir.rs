@@ -9,6 +9,7 @@
 //!   log/           the Raft store, and the record of poisonous entries
 //!   dropped.json   the report of `cluster drop-entry`, until it has become an event
 //!   away.json      the end of an injected kill; exists only until then
+//!   history/       a month of usage of VMs and hosts
 //!   making/        journals of VMs that are being created
 //!   pool-failures/ the number of times that each pool's file system has failed
 //!   standby/       markers of standbys that have never run
@@ -214,6 +215,12 @@ impl StateDir {
     #[must_use]
     pub fn log(&self) -> PathBuf {
         self.join("log")
+    }
+
+    /// Directory for the usage history.
+    #[must_use]
+    pub fn usage_history(&self) -> PathBuf {
+        self.join("history")
     }
 
     /// Directory for the journals of VMs that are being created.

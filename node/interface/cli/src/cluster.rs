@@ -11,6 +11,7 @@ use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration}
 
 use clap::{Args, Subcommand};
 use pollux_api::{ClusterView, FailoverView, JoinTokenRequest, JoinTokenView, LastFailoversView, RackView};
+use pollux_display::natural_order::naturally_sorted;
 use pollux_display::vm::unprotected;
 use pollux_state_dir::{
     DEFAULT_DIR,
@@ -38,10 +39,10 @@ pub(crate) enum ClusterSubcommand {
     )]
     Token(JoinTokenArgs),
     /// Show the cluster's health, its problems, and the remedy for each.
-    Status,
+    Status(StatusArgs),
     /// Show the cluster's settings.
     Show,
-    /// Change the cluster's settings: automatic rebuilds and balancing.
+    /// Change the cluster's settings: automatic rebuilds, balancing and the default pool.
     #[command(after_help = settings::EXAMPLES)]
     Set(settings::ClusterSetArgs),
     /// Copy the cluster's CA key to another node. Hosts can only join while a node with the key is up.
@@ -73,6 +74,14 @@ pub(crate) enum ClusterSubcommand {
     Shutdown(shutdown::ShutdownArgs),
     /// Start the VMs again after `cluster shutdown`, without waiting for the hosts to restart.
     Start,
+}
+
+/// Arguments of `cluster status`.
+#[derive(Debug, Args)]
+pub(crate) struct StatusArgs {
+    /// Add the cluster's ID and level, and the state of its Raft log.
+    #[arg(long, short)]
+    verbose: bool,
 }
 
 /// Arguments of `cluster init`.
@@ -108,7 +117,9 @@ pub(crate) async fn run(context: &CliContext, verb: ClusterSubcommand) -> Result
     match verb {
         ClusterSubcommand::Init(verb) => init(context.format, &verb),
         ClusterSubcommand::Token(verb) => token(context, verb).await,
-        ClusterSubcommand::Status => context.show_read(&context.client.cluster().await?, status_text),
+        ClusterSubcommand::Status(StatusArgs { verbose }) => {
+            context.show_read(&context.client.cluster().await?, |cluster| status_text(cluster, verbose))
+        }
         ClusterSubcommand::Show => context.show_read(&context.client.settings().await?, settings::text),
         ClusterSubcommand::Set(verb) => settings::set(context, &verb).await,
         ClusterSubcommand::ShareKey { with } => share_key(context, &with).await,
@@ -172,8 +183,12 @@ async fn share_key(context: &CliContext, with: &str) -> Result<(), CliError> {
     show(context.format, &node, |node| format!("{} has the cluster's CA key{next}\n", node.name))
 }
 
-fn status_text(cluster: &ClusterView) -> String {
-    let mut text = format!("{}\n{}", summary_text(cluster), node::node_table(&cluster.nodes));
+fn status_text(cluster: &ClusterView, verbose: bool) -> String {
+    let mut text = format!(
+        "{}\n{}",
+        summary_text(cluster, verbose),
+        node::node_table(&naturally_sorted(&cluster.nodes, |node| &node.name))
+    );
     text.push_str(&healing_text(&cluster.healing));
 
     for problem in &cluster.problems {
@@ -189,7 +204,7 @@ fn status_text(cluster: &ClusterView) -> String {
     text
 }
 
-fn summary_text(cluster: &ClusterView) -> String {
+fn summary_text(cluster: &ClusterView, verbose: bool) -> String {
     let state = match cluster.problems.len() {
         0 => "healthy".to_owned(),
         1 => "1 problem, see below".to_owned(),
@@ -209,12 +224,10 @@ fn summary_text(cluster: &ClusterView) -> String {
     };
 
     let mut rows = vec![
-        ("cluster", cluster.id.clone()),
         ("state", state),
-        ("leader", format!("{leader} (term {})", cluster.term)),
-        ("voters", format!("{} ({quorum})", cluster.voters.join(", "))),
-        ("level", cluster.level.to_string()),
         ("vms", format!("{}, {} of them running", cluster.vms, cluster.vms_running)),
+        ("leader", leader.to_owned()),
+        ("voters", format!("{} ({quorum})", cluster.voters.join(", "))),
         ("failover", last_failovers(&cluster.failovers, now_ms())),
     ];
     if let Some(time) = cluster.unprotected {
@@ -223,7 +236,15 @@ fn summary_text(cluster: &ClusterView) -> String {
     if !cluster.racks.is_empty() {
         rows.push(("racks", racks_text(&cluster.racks)));
     }
-    rows.push(("answered by", format!("{}, log applied up to {}{as_of}", cluster.answered_by, cluster.applied)));
+    // Without a quorum, other nodes may know better.
+    if verbose || !cluster.quorum {
+        rows.push(("answered by", format!("{}{as_of}", cluster.answered_by)));
+    }
+    if verbose {
+        rows.push(("cluster", cluster.id.clone()));
+        rows.push(("level", cluster.level.to_string()));
+        rows.push(("raft log", format!("term {}, applied up to {}", cluster.term, cluster.applied)));
+    }
     list(rows)
 }
 
@@ -315,10 +336,10 @@ pub(crate) mod tests {
     fn status_warns_about_witness_as_leader() {
         let witness = |leader| NodeView { witness: true, leader, ..node("w3", NodeHealthView::Alive, 90) };
         let cluster = |nodes| ClusterView { nodes, problems: Vec::new(), ..degraded_cluster() };
-        let text = status_text(&cluster(vec![node("n1", NodeHealthView::Alive, 0), witness(false)]));
+        let text = status_text(&cluster(vec![node("n1", NodeHealthView::Alive, 0), witness(false)]), false);
         assert!(text.contains("  witness  ") && !text.contains("w3 is the leader"), "{text}");
         assert!(text.contains("a two-node cluster cannot survive a node failure"), "{text}");
-        let text = status_text(&cluster(vec![node("n2", NodeHealthView::Alive, 0), witness(true)]));
+        let text = status_text(&cluster(vec![node("n2", NodeHealthView::Alive, 0), witness(true)]), false);
         assert!(text.contains("witness w3 is the leader"), "{text}");
     }
 
@@ -357,6 +378,12 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn verbose_status_adds_the_internals() {
+        let text = status_text(&degraded_cluster(), true);
+        assert!(text.contains("level        1\nraft log     term 3, applied up to 512\n"), "{text}");
+    }
+
+    #[test]
     fn status_shows_the_last_failovers() {
         let lockstep = FailoverView {
             vm: "web".into(),
@@ -377,15 +404,12 @@ pub(crate) mod tests {
 
     #[test]
     fn the_status_of_a_cluster_that_lost_a_node_says_what_to_do() {
-        insta::assert_snapshot!(status_text(&degraded_cluster()), @r"
-        cluster      4f4f4f4f4f4f4f4f4f4f4f4f4f4f4f4f
-        state        1 problem, see below
-        leader       n1 (term 3)
-        voters       n1, n2, n3 (quorum; none may be lost)
-        level        1
-        vms          2, 1 of them running
-        failover     last proven: lockstep never; restart never
-        answered by  n1, log applied up to 512
+        insta::assert_snapshot!(status_text(&degraded_cluster(), false), @r"
+        state     1 problem, see below
+        vms       2, 1 of them running
+        leader    n1
+        voters    n1, n2, n3 (quorum; none may be lost)
+        failover  last proven: lockstep never; restart never
 
         NAME  HEALTH  ROLE    HEARTBEAT  ADDRESS          QEMU    ACCEL  CPUS   MEMORY  MIGRATION
         n1    alive   leader  0ms ago    192.0.2.11:7700  10.0.2  tcg       4  8.0 GiB  yes

@@ -38,7 +38,7 @@ pub(crate) struct EventsArgs {
     /// Print only events after this number, such as the cursor of an earlier run.
     #[arg(long, value_name = "CURSOR")]
     after: Option<u64>,
-    /// Print only the events of this VM.
+    /// Print only the events of this VM and its volumes.
     #[arg(long)]
     vm: Option<String>,
     /// Print only events since this time in UTC, such as `2026-10-05 22:00`, or of the last `30m`, `12h` or `7d`.
@@ -46,15 +46,16 @@ pub(crate) struct EventsArgs {
     since: Option<u64>,
 }
 
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("expected a duration such as 12h, or a time in UTC such as '2026-10-05 22:00'")]
+struct InvalidTime;
+
 /// Milliseconds since 1970.
-fn parse_since(text: &str, now: SystemTime) -> Result<u64, &'static str> {
+fn parse_since(text: &str, now: SystemTime) -> Result<u64, InvalidTime> {
     let completed = ["", ":00", " 00:00:00"].map(|omitted| format!("{text}{omitted}"));
     let time = match humantime::parse_duration(text) {
         Ok(ago) => now.checked_sub(ago).unwrap_or(SystemTime::UNIX_EPOCH),
-        Err(_) => completed
-            .iter()
-            .find_map(|text| humantime::parse_rfc3339_weak(text).ok())
-            .ok_or("expected a duration such as 12h, or a time in UTC such as '2026-10-05 22:00'")?,
+        Err(_) => completed.iter().find_map(|text| humantime::parse_rfc3339_weak(text).ok()).ok_or(InvalidTime)?,
     };
     let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     Ok(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))

@@ -162,7 +162,7 @@ enum CliCommand {
     #[command(subcommand, arg_required_else_help = true)]
     Cluster(cluster::ClusterSubcommand),
     /// Show the cluster's health: short for `cluster status`.
-    Status,
+    Status(cluster::StatusArgs),
     /// Nodes: join, run the daemon, list, drain, remove.
     #[command(subcommand, arg_required_else_help = true, alias = "host")]
     Node(node::NodeSubcommand),
@@ -325,7 +325,7 @@ async fn dispatch(cli: Cli, daemon: &'static dyn InProcessDaemonCommands) -> Res
 
     match cli.noun {
         CliCommand::Cluster(verb) => Box::pin(cluster::run(&context, verb)).await,
-        CliCommand::Status => Box::pin(cluster::run(&context, cluster::ClusterSubcommand::Status)).await,
+        CliCommand::Status(verb) => Box::pin(cluster::run(&context, cluster::ClusterSubcommand::Status(verb))).await,
         CliCommand::Node(verb) => Box::pin(node::run(&context, verb)).await,
         CliCommand::Vm(verb) => Box::pin(vm::run(&context, verb)).await,
         CliCommand::Pool(verb) => pool::run(&context, verb).await,

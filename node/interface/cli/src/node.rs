@@ -19,6 +19,7 @@ use pollux_api::{
     NodeHealthView, NodeRole, NodeView, RaftLogHealthView, RejectionCounts, SetMemoryBudget, SetNodeLabelsRequest,
     SetNodeRack, size::memory_mib,
 };
+use pollux_display::natural_order::naturally_sorted;
 use pollux_link::ClusterJoinError;
 use pollux_state_dir::{
     DEFAULT_DIR,
@@ -124,7 +125,9 @@ pub(crate) async fn run(context: &CliContext, verb: NodeSubcommand) -> Result<()
         NodeSubcommand::Join(verb) => join(context.format, verb).await,
         NodeSubcommand::Run(verb) => Ok(context.daemon.run(client.socket(), *verb).await?),
         NodeSubcommand::Readdress(verb) => readdress::run(context.format, verb),
-        NodeSubcommand::List => context.show_read(&client.nodes().await?, |nodes| node_table(nodes)),
+        NodeSubcommand::List => {
+            context.show_read(&client.nodes().await?, |nodes| node_table(&naturally_sorted(nodes, |node| &node.name)))
+        }
         NodeSubcommand::Show { name } => {
             context.show_read(&suggest::or_similar_node(client, &name, client.node(&name).await).await?, node_details)
         }

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use pollux_api::{AddPool, PoolState, PoolView};
+use pollux_display::natural_order::naturally_sorted;
 
 use super::{
     CliContext,
@@ -57,7 +58,9 @@ pub(crate) async fn run(context: &CliContext, verb: PoolSubcommand) -> Result<()
     let client = &context.client;
     match verb {
         PoolSubcommand::Add(verb) => add(context, verb).await,
-        PoolSubcommand::List => context.show_read(&client.pools().await?, |pools| pool_table(pools)),
+        PoolSubcommand::List => {
+            context.show_read(&client.pools().await?, |pools| pool_table(&naturally_sorted(pools, |pool| &pool.place)))
+        }
         PoolSubcommand::Remove { place } => match client.remove_pool(&place).await {
             Ok(pool) => show(context.format, &pool, |pool| {
                 format!("pool {} is removed; {} on {} still exists\n", pool.place, pool.path, pool.node)

@@ -10,7 +10,8 @@ use super::{CliCommand, cluster, exit::CliError, image, node, op, output::format
 pub(super) fn check(noun: &CliCommand) -> Result<(), CliError> {
     let reads = matches!(
         noun,
-        CliCommand::Cluster(cluster::ClusterSubcommand::Status | cluster::ClusterSubcommand::Show)
+        CliCommand::Cluster(cluster::ClusterSubcommand::Status(_) | cluster::ClusterSubcommand::Show)
+            | CliCommand::Status(_)
             | CliCommand::Node(node::NodeSubcommand::List | node::NodeSubcommand::Show { .. })
             | CliCommand::Vm(vm::VmSubcommand::List(_) | vm::VmSubcommand::Show { .. } | vm::VmSubcommand::Why { .. })
             | CliCommand::Pool(pool::PoolSubcommand::List)

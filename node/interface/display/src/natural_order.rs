@@ -20,6 +20,7 @@ pub struct NaturalKey<'a> {
 }
 
 impl<'a> NaturalKey<'a> {
+    /// The key of `name`.
     #[must_use]
     pub fn of(name: &'a str) -> Self {
         let part = |run: &'a [u8]| {
@@ -32,6 +33,13 @@ impl<'a> NaturalKey<'a> {
         let runs = name.as_bytes().chunk_by(|left, right| left.is_ascii_digit() == right.is_ascii_digit());
         Self { parts: runs.map(part).collect(), name }
     }
+}
+
+/// A copy of `objects` in the natural order of their names. The API's own order stays, because its pages rely on it.
+pub fn naturally_sorted<T: Clone>(objects: &[T], name: impl Fn(&T) -> &String) -> Vec<T> {
+    let mut sorted: Vec<&T> = objects.iter().collect();
+    sorted.sort_by_cached_key(|object| NaturalKey::of(name(*object)));
+    sorted.into_iter().cloned().collect()
 }
 
 #[cfg(test)]

@@ -85,6 +85,7 @@ fn all_requests(ids: &HiddenIds) -> Vec<(String, Value, bool)> {
         let path = route.replace("repositories/{name}", "repositories/vault").replace("nodes/{name}", "nodes/n2");
         let names_one = path.contains("{name}") || path.contains("{id}");
         let path = path.replace("{id}", id).replace("{mac}", "52:54:00:00:00:07").replace("{number}", "1");
+        let path = path.replace("{range}", "hour");
         let path = ["{name}", "{vm}", "{disk}", "{place}", "{node}"]
             .iter()
             .fold(path, |path, part| path.replace(part, HIDDEN));

@@ -283,7 +283,12 @@ pub(crate) async fn read_next_extent(
 
     let bytes = extent.bytes.min(left).min(u64::from(CHUNK_BYTES));
     let pieces = pollux_disk::read(disk, at, u32::try_from(bytes).unwrap_or(CHUNK_BYTES)).await?;
-    let mut offset = at;
+    Ok((bytes, data_pieces(at, pieces)))
+}
+
+/// The data among the pieces that were read from `offset` on, each with its own offset.
+#[must_use]
+pub fn data_pieces(mut offset: u64, pieces: Vec<ReadSegment>) -> Vec<(u64, Bytes)> {
     let mut found = Vec::new();
     for piece in pieces {
         let length = u64::from(piece.bytes());
@@ -292,7 +297,7 @@ pub(crate) async fn read_next_extent(
         }
         offset += length;
     }
-    Ok((bytes, found))
+    found
 }
 
 /// Makes a connection: our end, and the end that becomes a descriptor of the child.

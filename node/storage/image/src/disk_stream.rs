@@ -277,6 +277,56 @@ pub async fn verify_received(
     if digest == expected { Ok(()) } else { Err(ImageConvertError::Mismatch) }
 }
 
+/// Writes the data of a copy to a volume that is all holes, and computes the digest for [`verify_received`].
+#[derive(Debug)]
+pub struct DiskCopyWriter {
+    digest: DiskDigest,
+    writeback: WritebackLimiter,
+    data_max: u64,
+    written: u64,
+}
+
+impl DiskCopyWriter {
+    /// It writes at most `data_max` bytes.
+    #[must_use]
+    pub fn new(data_max: u64) -> Self {
+        Self { digest: DiskDigest::default(), writeback: WritebackLimiter::default(), data_max, written: 0 }
+    }
+
+    /// Writes pieces of data, each at its offset.
+    ///
+    /// # Errors
+    /// The volume has failed, or the data exceeds the limit.
+    pub async fn write(
+        &mut self,
+        target: &mut impl BlockBackend,
+        pieces: Vec<(u64, Bytes)>,
+    ) -> Result<(), ImageConvertError> {
+        if pieces.is_empty() {
+            return Ok(());
+        }
+        self.digest = self.digest.with(pieces.clone()).await?;
+        for (offset, data) in pieces {
+            self.written += data.len() as u64;
+            if self.written > self.data_max {
+                return Err(ImageConvertError::TooMuchData { max: self.data_max });
+            }
+            let durable = self.writeback.needs_sync(&data);
+            perform(target, DiskOp::Write { offset, data, durable }).await?;
+        }
+        Ok(())
+    }
+
+    /// Flushes the volume.
+    ///
+    /// # Errors
+    /// The volume has failed.
+    pub async fn finish(self, target: &mut impl BlockBackend) -> Result<DiskDigest, ImageConvertError> {
+        perform(target, DiskOp::Flush).await?;
+        Ok(self.digest)
+    }
+}
+
 /// Copies a disk to `target`, all of which must be holes, and reads that back. At most `data_max` bytes are written.
 ///
 /// # Errors
@@ -286,20 +336,13 @@ pub async fn copy_disk(
     target: &mut impl BlockBackend,
     data_max: u64,
 ) -> Result<(), ImageConvertError> {
-    let mut digest = DiskDigest::default();
-    let mut writeback = WritebackLimiter::default();
-    let mut left = data_max;
+    let mut writer = DiskCopyWriter::new(data_max);
     let mut at = 0;
     while at < source.size() {
         let (bytes, pieces) = read_next_extent(source, at).await?;
-        digest = digest.with(pieces.clone()).await?;
-        for (offset, data) in pieces {
-            left = left.checked_sub(data.len() as u64).ok_or(ImageConvertError::TooMuchData { max: data_max })?;
-            let durable = writeback.needs_sync(&data);
-            perform(target, DiskOp::Write { offset, data, durable }).await?;
-        }
+        writer.write(target, pieces).await?;
         at += bytes;
     }
-    perform(target, DiskOp::Flush).await?;
+    let digest = writer.finish(target).await?;
     verify_received(target, digest, &watch::Sender::default()).await
 }

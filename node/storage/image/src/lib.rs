@@ -53,9 +53,13 @@ mod writeback_limit;
 pub mod xml;
 
 pub use archive::{ArchivedFiles, tar_entries::ArchiveEntry, verify_with_manifest};
-pub use convert::{ImageConvertError, ImageConvertProgress, ImageConvertReport, ImageExportFormat, export};
+pub use convert::{
+    ImageConvertError, ImageConvertProgress, ImageConvertReport, ImageExportFormat, data_pieces, export,
+};
 pub use decompress::{UnpackSpace, decompress, is_compressed, unpacked_head};
-pub use disk_stream::{DiskDigest, DiskStreamError, DiskStreamSender, copy_disk, receive_disk, verify_received};
+pub use disk_stream::{
+    DiskCopyWriter, DiskDigest, DiskStreamError, DiskStreamSender, copy_disk, receive_disk, verify_received,
+};
 pub use file_slice::{FileSlice, ImageFile};
 pub use foreign_text::{base_name, decode_declared, has_any_extension, is_same_file_name, unpacked_name};
 pub use header::{DiskImageFormat, HEAD_BYTES, ImageHeader, ImageRefusal, OvfError};

@@ -12,7 +12,7 @@ use pollux_state::{
     ClusterState, Command, UnixMs, VolumeCommand,
     command::ReplicaDigestComparison,
     id::{Generation, NodeId, OpId, ReplicaId, VolumeId},
-    operation::{OperationKind, ReplicaCopyReport},
+    operation::ReplicaCopyReport,
     volume::{StorageMigration, StorageMigrationStage, Volume, VolumeHoldPurpose},
     whole_ms,
 };
@@ -95,26 +95,6 @@ fn blocks_drain(state: &ClusterState, volume: &Volume, moving: StorageMigration)
     state.operations.get(&drain.op).is_some_and(|operation| operation.ended.is_none())
 }
 
-/// A volume's migration, and the time until which its old replica is kept, if known. A VM migration keeps the old
-/// replica until it has ended.
-fn kept_until(state: &ClusterState, volume: &Volume) -> Option<(StorageMigration, UnixMs)> {
-    let moving = volume.migration?;
-    let Some(StorageMigrationStage::VerifiedCopy { since }) = volume.migration_stage() else { return None };
-    let operation = state.operations.get(&moving.op)?;
-    let retention_ms = match &operation.kind {
-        OperationKind::MigrateVolume { retention_ms, .. } => *retention_ms,
-        // A failed migration returns its volumes in the same way.
-        OperationKind::Migrate { .. } if operation.ended.is_some() => 0,
-        OperationKind::Migrate { .. }
-        | OperationKind::Drain { .. }
-        | OperationKind::Rebuild { .. }
-        | OperationKind::Balance => return None,
-    };
-    // `since` is by another host's clock, which may have been ahead.
-    let until = if retention_ms == 0 { 0 } else { since.saturating_add(retention_ms) };
-    Some((moving, until))
-}
-
 /// The migration's bandwidth limit, if any, in bytes per second.
 fn bandwidth(state: &ClusterState, moving: StorageMigration) -> Option<u64> {
     state.operations.get(&moving.op)?.kind.bandwidth()
@@ -126,7 +106,7 @@ pub(super) fn retiring_replicas(
     volume: &Volume,
     now: UnixMs,
 ) -> (BTreeSet<ReplicaId>, Option<Duration>) {
-    let Some((moving, until)) = kept_until(state, volume) else { return (BTreeSet::new(), None) };
+    let Some((moving, until)) = state.old_replica_kept_until(volume) else { return (BTreeSet::new(), None) };
     if state.is_needed_by_secondary(volume) {
         return (BTreeSet::new(), None);
     }
@@ -222,7 +202,7 @@ fn needs_writer(state: &ClusterState, volume: &Volume, now: UnixMs) -> bool {
     let migrating = match volume.migration_stage() {
         Some(StorageMigrationStage::Comparing) => true,
         Some(StorageMigrationStage::VerifiedCopy { .. }) => {
-            kept_until(state, volume).is_some_and(|(_, until)| until <= now)
+            state.old_replica_kept_until(volume).is_some_and(|(_, until)| until <= now)
         }
         Some(StorageMigrationStage::Copying) | None => false,
     };
@@ -302,7 +282,7 @@ impl NodeStorage {
                 progress.compared = Some((moving.op, volume.set_version));
                 None
             }
-            StorageMigrationStage::VerifiedCopy { .. } if kept_until(state, volume).is_some() => {
+            StorageMigrationStage::VerifiedCopy { .. } if state.old_replica_kept_until(volume).is_some() => {
                 self.retire_old_replica(state, volume, moving, handle, &mut progress.finish).await
             }
             // The old replica stays until its VM's migration has ended.
@@ -484,7 +464,7 @@ mod tests {
     use pollux_fixtures::state::volume;
     use pollux_state::{
         id::PoolId,
-        operation::Operation,
+        operation::{Operation, OperationKind},
         volume::{Pool, VolumeMoveRetention},
     };
 

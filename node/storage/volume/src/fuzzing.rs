@@ -39,7 +39,9 @@ pub fn session(chunk: usize, bytes: &[u8]) {
         replies.feed(Bytes::copy_from_slice(chunk));
         while !replies_failed {
             match replies.next() {
-                Ok(Some(ReplicaReplyFrame::Reply(done))) => encoder.reply(done, &mut ReplicaSendQueue::default()),
+                Ok(Some(ReplicaReplyFrame::Reply(done, time))) => {
+                    encoder.reply(done, time, &mut ReplicaSendQueue::default())
+                }
                 Ok(Some(ReplicaReplyFrame::Closed(_)) | None) => break,
                 Err(_) => replies_failed = true,
             }

@@ -73,6 +73,10 @@ pub struct DriveStats {
     pub requests: u64,
     /// ... and the time that they took.
     pub total_latency: Duration,
+    /// The part of that time which replicas on other hosts took.
+    pub replica_latency: Duration,
+    /// The part on the links to them.
+    pub link_latency: Duration,
 }
 
 impl std::ops::Add for DriveStats {
@@ -84,6 +88,8 @@ impl std::ops::Add for DriveStats {
             written_bytes: self.written_bytes + other.written_bytes,
             requests: self.requests + other.requests,
             total_latency: self.total_latency + other.total_latency,
+            replica_latency: self.replica_latency + other.replica_latency,
+            link_latency: self.link_latency + other.link_latency,
         }
     }
 }
@@ -225,6 +231,9 @@ impl BlockBackend for QemuFacingDrive {
                 stats.requests += 1;
                 stats.total_latency += now - since;
             }
+            let remote = volume.take_remote_latency();
+            stats.replica_latency += remote.replica;
+            stats.link_latency += remote.link;
         }
         if done.len() > before { Poll::Ready(()) } else { Poll::Pending }
     }

@@ -10,6 +10,7 @@
 use std::{
     ops::Range,
     task::{Context, Poll},
+    time::Duration,
 };
 
 use pollux_disk::ReadSegment;
@@ -71,6 +72,11 @@ pub trait ReplicaClient: Send {
     /// True if requests go over a link.
     fn is_remote(&self) -> bool {
         false
+    }
+
+    /// The time that a request spent on the link, if the last [`Self::poll`] has answered it. Zero if that is unknown.
+    fn link_time(&self, _tag: ReplicaOpTag) -> Duration {
+        Duration::ZERO
     }
 
     /// False if its node has an older version, which computes digests by SHA-256 alone.

@@ -646,6 +646,7 @@ impl Guest for QemuGuest {
         Some(GuestResourceUsage {
             pid,
             cpu_time,
+            cpu_wait: self.machine.vcpu_wait(),
             memory_bytes: self.memory.allocated_bytes().ok()?,
             disks: self.drives.traffic(),
             received_bytes: frames.bytes_in,

@@ -84,7 +84,7 @@ impl TransferService {
                 .hint("an import creates a new volume; choose another name, or delete the old volume first"));
         }
 
-        let pools = find_pool_ids(state, &request.pools)?;
+        let pools = find_pool_ids(state, &self.volumes.pools_or_default(&request.pools, None).await?)?;
         if let Some(bytes) = request.streamed_bytes {
             // The client sends this disk later, so only the options and the announced size can be checked.
             check_streamed(&request, bytes)?;

@@ -27,6 +27,11 @@ pub(crate) struct JobOutline {
 }
 
 impl JobOutline {
+    /// A job that reads this many bytes by itself.
+    pub(super) const fn of_bytes(total_bytes: u64) -> Self {
+        Self { total_bytes, is_streamed: false }
+    }
+
     pub(crate) fn of(volumes: &[NewVolume]) -> Self {
         let mut streamed_bytes = None;
         let mut first_file_bytes = None;
@@ -54,6 +59,11 @@ impl CreationJob {
         if let Some(reporter) = &self.reporter {
             reporter.send_modify(change);
         }
+    }
+
+    /// The time of the request, which stays the same if the job starts over.
+    pub(super) fn started(&self) -> u64 {
+        self.reporter.as_ref().map_or(0, |reporter| reporter.borrow().started)
     }
 
     pub(crate) fn set_phase(&self, phase: &str) {

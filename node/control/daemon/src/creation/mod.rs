@@ -19,6 +19,8 @@ mod installer_request;
 mod job;
 mod new_vm;
 mod stream;
+mod vm_clone;
+mod volume_copy;
 
 use pollux_api::{ApiError, ErrorCode, PoolState};
 use pollux_disk::{DiskOp, perform};

@@ -20,6 +20,7 @@ pub(crate) fn view(state: &ClusterState, now: UnixMs) -> ClusterSettingsView {
         auto_rebuild: rebuild_after_s.is_some(),
         rebuild_after_s,
         auto_balance: state.settings.auto_balance,
+        default_pool: state.settings.default_pool.clone(),
         healing: pause_view(state.ha_overrides, now),
         channels: state.notifications.channels.keys().cloned().collect(),
     }
@@ -68,7 +69,16 @@ impl HealingService {
     }
 
     pub(crate) async fn set_settings(&self, request: SetClusterSettings) -> Result<ClusterSettingsView, ApiError> {
-        self.cluster.propose(command(&*self.cluster.current_state().await, &request)?).await?;
+        let state = self.cluster.current_state().await;
+        let mut commands = vec![command(&state, &request)?];
+        if let Some(name) = request.default_pool {
+            commands.push(Command::SetDefaultPool { name: Some(name).filter(|name| !name.is_empty()) });
+        }
+        // A refusal of one setting must leave the others as they are.
+        self.cluster.dry_run(&state, &commands)?;
+        for command in commands {
+            self.cluster.propose(command).await?;
+        }
         self.settings().await
     }
 

@@ -47,7 +47,7 @@ use crate::{
     },
     local_runtime::LocalRuntime,
     metrics::{self, MetricsError},
-    monitoring::{metrics_collector, usage},
+    monitoring::{history, metrics_collector, usage},
     node_backups::NodeBackups,
     nodes::{bind_address, ca_key_replication, host_info, node_removal, uplink_monitor},
     notifications,
@@ -250,8 +250,8 @@ impl RunningDaemon {
     /// Counts events for the metrics, samples the resource usage, and watches for stalls of the async runtime.
     async fn monitor(&self) {
         let monitoring = &self.daemon.monitoring;
-        let counted =
-            join(supervise(|| metrics_collector::count_events(monitoring)), supervise(|| usage::watch(monitoring)));
+        let sampled = join(supervise(|| usage::watch(monitoring)), supervise(|| history::save_regularly(monitoring)));
+        let counted = join(supervise(|| metrics_collector::count_events(monitoring)), sampled);
         // A task of its own, so that it runs on the workers that it watches.
         let stalls = TaskTracker::new()
             .spawn(self.api_stop.clone().run_until_cancelled_owned(metrics::async_runtime_stalls::watch()));

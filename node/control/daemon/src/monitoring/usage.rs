@@ -4,10 +4,10 @@ use std::{collections::BTreeMap, fs};
 
 use futures::future::join_all;
 use pollux_agent::{HostMemory, hypervisor_traits::GuestResourceUsage};
-use pollux_api::{ApiError, ErrorCode, ResourceUsageSample, UsageView};
+use pollux_api::{ApiError, ErrorCode, ResourceUsageSample, UsageHistoryView, UsageView};
 use pollux_failpoints::injected_panics::PanicPoint;
 use pollux_http::ResourceUsage;
-use pollux_state::{ClusterState, id::VmId, node::Node};
+use pollux_state::{ClusterState, id::VmId};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::{
@@ -37,7 +37,10 @@ pub(crate) async fn watch(service: &MonitoringService) {
             memory_bytes,
             vms,
         };
-        service.usage_history.lock().add(reading);
+        let interval = service.usage_history.lock().add(reading);
+        if let Some(interval) = interval {
+            service.record_history(&interval).await;
+        }
     }
 }
 
@@ -61,14 +64,6 @@ fn ticks(stat: &str) -> Option<(u64, u64)> {
     let idle = ticks.get(3)?;
     let iowait = ticks.get(4)?;
     Some((all - idle - iowait, all))
-}
-
-impl MonitoringService {
-    /// The hosts that can be expected to answer.
-    async fn responsive_hosts<'a>(&self, state: &'a ClusterState) -> Vec<&'a Node> {
-        let down = self.cluster.down_nodes().await;
-        state.hosts().filter(|node| !down.contains(&node.id)).collect()
-    }
 }
 
 impl ResourceUsage for MonitoringService {
@@ -105,13 +100,15 @@ impl ResourceUsage for MonitoringService {
 
     async fn vm_usage(&self, name: &str) -> Result<Vec<ResourceUsageSample>, ApiError> {
         let state = self.cluster.applied();
-        let vm = find_vm(&state, name)?.id;
-        let hosts = self.responsive_hosts(&state).await;
-        // It may have run on any of them within the hour.
-        let response = join_all(hosts.iter().map(|node| self.peers.query(node.id, ask::UsageHistory(Some(vm))))).await;
-        let mut all: Vec<ResourceUsageSample> = response.into_iter().flatten().flatten().collect();
-        all.sort_by_key(|usage| usage.at);
-        Ok(all)
+        Ok(self.recent_vm_samples(&state, find_vm(&state, name)?.id).await)
+    }
+
+    async fn node_history(&self, name: &str, range: &str) -> Result<UsageHistoryView, ApiError> {
+        self.host_history_view(name, range.parse()?).await
+    }
+
+    async fn vm_history(&self, name: &str, range: &str) -> Result<UsageHistoryView, ApiError> {
+        self.vm_history_view(name, range.parse()?).await
     }
 }
 

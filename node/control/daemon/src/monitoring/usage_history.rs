@@ -1,4 +1,5 @@
-//! The last hour of host and guest usage, derived from counter readings and kept only in memory.
+//! The last hour of host and guest usage, derived from counter readings and kept in memory. [`super::history`] keeps
+//! it for longer.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -56,15 +57,17 @@ pub(crate) struct UsageHistory {
 
 impl UsageHistory {
     /// Adds a reading of the counters. Usage is the difference between two readings, so the first yields none.
-    pub(crate) fn add(&mut self, now: ResourceCountersSample) {
+    pub(crate) fn add(&mut self, now: ResourceCountersSample) -> Option<UsageInterval> {
         // Rates divide by the time between the readings, which must not be zero.
-        if let Some(then) = self.last.as_ref().filter(|then| then.elapsed < now.elapsed) {
-            if self.intervals.len() == HISTORY_LEN {
-                self.intervals.pop_front();
-            }
-            self.intervals.push_back(interval_between(then, &now));
-        }
+        let then = self.last.take().filter(|then| then.elapsed < now.elapsed);
+        let interval = then.map(|then| interval_between(&then, &now));
         self.last = Some(now);
+
+        self.intervals.extend(interval.clone());
+        if self.intervals.len() > HISTORY_LEN {
+            self.intervals.pop_front();
+        }
+        interval
     }
 
     pub(crate) fn latest(&self) -> Option<UsageInterval> {
@@ -104,10 +107,13 @@ fn interval_between(then: &ResourceCountersSample, now: &ResourceCountersSample)
         let Some((before, _)) = then.vms.get(vm).filter(|(before, _)| before.pid == used.pid) else { continue };
         let delta = counter_delta(before, used);
         let cpu_percent = percent(delta.cpu_time.as_secs_f64(), (time * *vcpus).as_secs_f64());
+        let cpu_wait_percent = percent(delta.cpu_wait.as_secs_f64(), time.as_secs_f64());
+        let memory_bytes = used.memory_bytes;
         vms.insert(
             *vm,
-            ResourceUsageSample { at: now.at, cpu_percent, memory_bytes: used.memory_bytes, ..rates(&delta, time) },
+            ResourceUsageSample { at: now.at, cpu_percent, cpu_wait_percent, memory_bytes, ..rates(&delta, time) },
         );
+        all.cpu_wait += delta.cpu_wait;
         all.disks = all.disks + delta.disks;
         all.received_bytes += delta.received_bytes;
         all.sent_bytes += delta.sent_bytes;
@@ -116,21 +122,24 @@ fn interval_between(then: &ResourceCountersSample, now: &ResourceCountersSample)
     let (busy_now, total_now) = now.ticks;
     let (busy_then, total_then) = then.ticks;
     let cpu_percent = percent(float(busy_now.saturating_sub(busy_then)), float(total_now.saturating_sub(total_then)));
-    UsageInterval {
-        host: ResourceUsageSample { at: now.at, cpu_percent, memory_bytes: now.memory_bytes, ..rates(&all, time) },
-        vms,
-    }
+    let cpu_wait_percent = percent(all.cpu_wait.as_secs_f64(), time.as_secs_f64() * float(vms.len() as u64));
+    let memory_bytes = now.memory_bytes;
+    let host = ResourceUsageSample { at: now.at, cpu_percent, cpu_wait_percent, memory_bytes, ..rates(&all, time) };
+    UsageInterval { host, vms }
 }
 
 /// The increase of the counters, which drop when a device is unplugged.
 fn counter_delta(then: &GuestResourceUsage, now: &GuestResourceUsage) -> GuestResourceUsage {
     GuestResourceUsage {
         cpu_time: now.cpu_time.saturating_sub(then.cpu_time),
+        cpu_wait: now.cpu_wait.saturating_sub(then.cpu_wait),
         disks: pollux_volume::DriveStats {
             read_bytes: now.disks.read_bytes.saturating_sub(then.disks.read_bytes),
             written_bytes: now.disks.written_bytes.saturating_sub(then.disks.written_bytes),
             requests: now.disks.requests.saturating_sub(then.disks.requests),
             total_latency: now.disks.total_latency.saturating_sub(then.disks.total_latency),
+            replica_latency: now.disks.replica_latency.saturating_sub(then.disks.replica_latency),
+            link_latency: now.disks.link_latency.saturating_sub(then.disks.link_latency),
         },
         received_bytes: now.received_bytes.saturating_sub(then.received_bytes),
         sent_bytes: now.sent_bytes.saturating_sub(then.sent_bytes),
@@ -141,13 +150,15 @@ fn counter_delta(then: &GuestResourceUsage, now: &GuestResourceUsage) -> GuestRe
 /// Disk and network rates.
 fn rates(delta: &GuestResourceUsage, time: Duration) -> ResourceUsageSample {
     let per_s = |bytes: u64| u64::try_from(u128::from(bytes) * 1_000 / time.as_millis().max(1)).unwrap_or(u64::MAX);
-    // The mean latency of a disk request; `None` if there was none.
-    let wait_us = delta.disks.total_latency.as_micros().checked_div(delta.disks.requests.into());
+    // `None` if there was no disk request.
+    let per_request_us = |total: Duration| total.as_micros().checked_div(delta.disks.requests.into())?.try_into().ok();
     ResourceUsageSample {
         read_bytes_per_s: per_s(delta.disks.read_bytes),
         written_bytes_per_s: per_s(delta.disks.written_bytes),
         requests_per_s: tenths(float(delta.disks.requests) / time.as_secs_f64()),
-        wait_us: wait_us.and_then(|us| us.try_into().ok()),
+        wait_us: per_request_us(delta.disks.total_latency),
+        replica_wait_us: per_request_us(delta.disks.replica_latency).unwrap_or(0),
+        link_wait_us: per_request_us(delta.disks.link_latency).unwrap_or(0),
         received_bytes_per_s: per_s(delta.received_bytes),
         sent_bytes_per_s: per_s(delta.sent_bytes),
         ..ResourceUsageSample::default()
@@ -172,10 +183,24 @@ mod tests {
     fn reading(number: u32, pid: i32, units: u32) -> ResourceCountersSample {
         let count = u64::from(units);
         let total_latency = Duration::from_millis(30) * units;
-        let disks = DriveStats { read_bytes: 500 * count, written_bytes: 0, requests: 10 * count, total_latency };
+        let disks = DriveStats {
+            read_bytes: 500 * count,
+            written_bytes: 0,
+            requests: 10 * count,
+            total_latency,
+            replica_latency: total_latency / 2,
+            link_latency: total_latency / 3,
+        };
         let cpu_time = Duration::from_secs(1) * units;
-        let used =
-            GuestResourceUsage { pid, cpu_time, memory_bytes: 7, disks, received_bytes: 50 * count, sent_bytes: 0 };
+        let used = GuestResourceUsage {
+            pid,
+            cpu_time,
+            cpu_wait: cpu_time / 4,
+            memory_bytes: 7,
+            disks,
+            received_bytes: 50 * count,
+            sent_bytes: 0,
+        };
         let at = u64::from(number);
         let vms = [(VmId(1), (used, 2)), (VmId(2), (used, 2))].into();
         ResourceCountersSample {
@@ -197,6 +222,9 @@ mod tests {
         let guest = ResourceUsageSample {
             at: 2,
             cpu_percent: 10.0,
+            cpu_wait_percent: 5.0,
+            replica_wait_us: 1_500,
+            link_wait_us: 1_000,
             memory_bytes: 7,
             read_bytes_per_s: 100,
             requests_per_s: 2.0,
@@ -213,7 +241,9 @@ mod tests {
     #[test]
     fn counter_resets_cause_no_spike() {
         let mut history = UsageHistory::default();
-        [reading(1, 40, 1), reading(2, 41, 900), reading(3, 41, 5)].into_iter().for_each(|sample| history.add(sample));
+        for sample in [reading(1, 40, 1), reading(2, 41, 900), reading(3, 41, 5)] {
+            history.add(sample);
+        }
         assert_eq!(
             history.series(Some(VmId(1))),
             [ResourceUsageSample { at: 3, memory_bytes: 7, ..ResourceUsageSample::default() }]
@@ -223,7 +253,9 @@ mod tests {
     #[test]
     fn an_hour_is_kept() {
         let mut history = UsageHistory::default();
-        (0..=1_000).for_each(|number| history.add(reading(number, 40, number)));
+        for number in 0..=1_000 {
+            history.add(reading(number, 40, number));
+        }
         assert_eq!((history.series(None).len(), history.series(None)[0].at), (HISTORY_LEN, 281));
     }
 }

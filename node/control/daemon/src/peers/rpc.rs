@@ -7,7 +7,10 @@ use std::{
 };
 
 use pollux_agent::VmNetworkWarnings;
-use pollux_api::{ApiError, Blocker, FaultView, FaultWay, RejectionCounts, StorageFaultTarget, VerificationView};
+use pollux_api::{
+    ApiError, Blocker, FaultView, FaultWay, ImportExportJobView, RejectionCounts, StorageFaultTarget, VerificationView,
+};
+use pollux_history::{HistorySubject, Resolution, UsageMean};
 use pollux_pools::{PoolUsage, ReplicaComparisonSummary};
 use pollux_qemu::{GuestProbe, GuestProbeReply};
 use pollux_replication::lockstep_forecast::EpochForecast;
@@ -47,6 +50,8 @@ const REPOSITORY_MS_MAX: u64 = pollux_api::REPOSITORY_TIMEOUT_MS_DEFAULT + 10_00
 const PROBE_MS_MAX: u64 = 12_000;
 /// Timeout for measuring all links to a node, or all disks of one, in milliseconds.
 const MEASURE_MS_MAX: u64 = 90_000;
+/// Timeout for validating a job and committing its start, in milliseconds.
+const START_JOB_MS_MAX: u64 = 9_000;
 /// Timeout for injecting a fault, which must be committed first, in milliseconds.
 const INJECT_MS_MAX: u64 = 9_000;
 
@@ -165,6 +170,14 @@ rpcs! {
     Usage -> Option<crate::monitoring::usage_history::UsageInterval>, RPC_MS_MAX, Again, Local;
     /// The last hour of usage of a guest, or else of the host.
     UsageHistory as "Past"(vm: Option<VmId>) -> Vec<pollux_api::ResourceUsageSample>, RPC_MS_MAX, Again, Local;
+    /// Adds another host's latest usage to the node's history.
+    StoreUsage(samples: Vec<(HistorySubject, UsageMean)>) -> (), RPC_MS_MAX, Never, Local;
+    /// The periods in the node's history that start at `since` or later.
+    StoredUsage(subject: HistorySubject, resolution: Resolution, since: u64) -> Vec<UsageMean>, RPC_MS_MAX, Again, Local;
+    /// Starts the job that clones a VM.
+    CloneVm(vm: String, request: pollux_api::CloneVm) -> Result<ImportExportJobView, ApiError>, START_JOB_MS_MAX, Never, Recent;
+    /// The progress of one of the node's imports, exports or clones.
+    Transfer(id: String) -> Result<ImportExportJobView, ApiError>, RPC_MS_MAX, Again, Local;
     /// The mean CPU usage of the host and its guests in the last minutes.
     MeanCpuUsage -> crate::monitoring::usage_history::MeanCpuUsage, RPC_MS_MAX, Again, Local;
     /// Whether the node could listen on this address.

@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use pollux_agent::VmNetworkWarnings;
-use pollux_api::{ApiError, ErrorCode, FaultView, VerificationView};
+use pollux_api::{ApiError, CloneVm, ErrorCode, FaultView, ImportExportJobView, VerificationView};
 use pollux_http::caller;
 use pollux_link::{PeerAddress, QuicEndpoint, RpcCallError, TrafficClass};
 use pollux_replication::ConsoleLog;
@@ -244,6 +244,21 @@ impl PeerClient {
             if_no_response: "see `pollux snapshot list`; delete a snapshot that is not usable",
         };
         self.execute(node, ask::Snapshot(request), hints).await?
+    }
+
+    /// Has `node` start the job that clones a VM.
+    pub(crate) async fn clone_vm(
+        &self,
+        node: NodeId,
+        vm: &str,
+        request: CloneVm,
+    ) -> Result<ImportExportJobView, ApiError> {
+        let hints = RpcNoResponseErrorTexts {
+            what: "clone the VM",
+            if_unreachable: "the VM is there; check with `pollux node list` that the node is alive",
+            if_no_response: "see `pollux events` for whether the clone has begun",
+        };
+        self.execute(node, ask::CloneVm(vm.to_owned(), request), hints).await?
     }
 
     /// Injects a fault into `node`. Its response is authoritative: if it is the leader, others learn of the fault only

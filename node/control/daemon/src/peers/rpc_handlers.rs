@@ -226,6 +226,18 @@ async fn dispatch(daemon: &Daemon, rpc: RpcRequest) -> Result<Bytes, RemoteError
         RpcRequest::MeasureLinks(to) => json::<ask::MeasureLinks>(&Box::pin(daemon.nodes.measure_links(to)).await),
         RpcRequest::MeasureHost => json::<ask::MeasureHost>(&Box::pin(daemon.nodes.measure_host()).await),
         RpcRequest::UsageHistory(vm) => json::<ask::UsageHistory>(&daemon.monitoring.usage_history.lock().series(vm)),
+        RpcRequest::StoreUsage(samples) => {
+            daemon.monitoring.history.add(&samples);
+            json::<ask::StoreUsage>(&())
+        }
+        RpcRequest::StoredUsage(subject, resolution, since) => {
+            json::<ask::StoredUsage>(&daemon.monitoring.local_history(subject, resolution, since).await)
+        }
+        RpcRequest::CloneVm(vm, request) => {
+            let request = storage::transfers::TransferRequest::CloneVm(vm, request);
+            json::<ask::CloneVm>(&Box::pin(daemon.transfers.start_transfer(request)).await)
+        }
+        RpcRequest::Transfer(id) => json::<ask::Transfer>(&daemon.transfers.transfer(&id).await),
         RpcRequest::StoreCaKey(key) => {
             json::<ask::StoreCaKey>(&for_peer(ca_key_replication::store_key(&daemon.ca_key, &key).await))
         }

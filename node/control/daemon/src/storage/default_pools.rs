@@ -40,8 +40,13 @@ impl VolumeService {
 /// less than half as much as another.
 fn choose_pools(pools: &[PoolView], home: &str) -> Result<Vec<String>, ApiError> {
     // `best_beside` picks the best ready pool on another node, and if possible in another rack, than those in its list.
-    let half = PoolView::best_beside(pools, &[]).map_or(0, |best| best.placement_score() / 2);
-    let local = pools.iter().filter(|pool| pool.node == home && pool.placement_score() >= half);
+    let best = PoolView::best_beside(pools, &[]);
+    let is_good_enough = |pool: &PoolView| {
+        best.is_some_and(|best| {
+            pool.is_default == best.is_default && pool.placement_score() >= best.placement_score() / 2
+        })
+    };
+    let local = pools.iter().filter(|pool| pool.node == home && is_good_enough(pool));
     // A pool whose name no other node has would be paired with another storage tier.
     let has_namesake =
         |pool: &&PoolView| PoolView::best_beside(pools, &[pool]).is_some_and(|next| next.name == pool.name);
@@ -74,6 +79,16 @@ mod tests {
         let of = |home| choose_pools(&pools, home).unwrap();
         assert_eq!(["n1", "n2", "n3"].map(of), [["n1:a", "n3:a"], ["n1:b", "n3:a"], ["n3:a", "n1:a"]]);
         assert!(choose_pools(&[], "n1").unwrap_err().todo.contains("pollux pool add"));
+    }
+
+    #[test]
+    fn the_default_pool_wins_over_room_and_home_but_not_over_redundancy() {
+        let fast = |node| PoolView { free_bytes: Some(1), is_default: true, ..pool(node, "fast") };
+        let slow = |node| PoolView { free_bytes: Some(90), ..pool(node, "slow") };
+        let pools = [slow("n1"), slow("n2"), fast("n2"), fast("n3")];
+        let of = |home| choose_pools(&pools, home).unwrap();
+        assert_eq!(["n1", "n3"].map(of), [["n2:fast", "n3:fast"], ["n3:fast", "n2:fast"]]);
+        assert_eq!(choose_pools(&pools[..3], "n2").unwrap(), ["n2:fast", "n1:slow"]);
     }
 
     #[test]

@@ -27,6 +27,7 @@ impl VolumeService {
         // The journal is written first, so that the next daemon can delete the volume after a crash. The proposal's
         // time tells it from another volume of that name.
         if let Command::CreateVolume { name, .. }
+        | Command::Volume(pollux_state::VolumeCommand::CloneVolume { name, .. })
         | Command::Image(pollux_state::ImageCommand::CloneImage { name, .. })
         | Command::Backup(pollux_state::BackupCommand::RestoreVolume { name, .. }) = &proposal.command
         {

@@ -173,8 +173,10 @@ fn fault(state: &ClusterState, volume: &Volume, id: ReplicaId, down: &DownNodes)
     }
 
     // The incomplete target of a storage migration is not a fault, and a missing replica will be made in a moment.
-    let is_target = volume.migration.is_some_and(|moving| moving.to == id);
-    let is_behind = replica.is_created && !is_target && !volume.in_sync.contains(&id);
+    // Neither is the old replica, once the new one is verified.
+    let is_migrating =
+        volume.migration.is_some_and(|moving| moving.to == id || (moving.from == id && moving.verified.is_some()));
+    let is_behind = replica.is_created && !is_migrating && !volume.in_sync.contains(&id);
     is_behind.then_some(ReplicaUnusableReason::Behind)
 }
 

@@ -46,6 +46,7 @@ pub(super) fn pool(state: &ClusterState, pool: &Pool, report: Option<&[PoolUsage
         replicas: within().count() as u64,
         since: pool.since,
         rack: state.nodes.get(&pool.node).and_then(|node| node.rack.clone()),
+        is_default: state.settings.default_pool.as_ref() == Some(&pool.name),
         supports_snapshots: space.map(|space| space.supports_snapshots),
     }
 }
@@ -104,7 +105,7 @@ pub(crate) fn volume(
 fn writer_view(state: &ClusterState, volume: &Volume, vm: Option<&str>) -> Option<WriterView> {
     let writer = state.writer(volume)?;
     let doing = match (vm, volume.hold) {
-        (_, Some(hold)) => hold.purpose.activity().to_owned(),
+        (_, Some(hold)) => hold.purpose.activity(),
         (Some(vm), None) => format!("running VM {vm}"),
         (None, None) => "using it".to_owned(),
     };
@@ -231,16 +232,18 @@ fn health(volume: &Volume, replicas: &[ReplicaView]) -> VolumeHealth {
         VolumeHealth::Making
     } else if !replicas.iter().any(sound) {
         VolumeHealth::Failed
-    } else if replicas.iter().filter(|replica| !is_migration_target(volume, replica)).all(sound) {
+    } else if replicas.iter().filter(|replica| !is_coming_or_going(volume, replica)).all(sound) {
         VolumeHealth::Ready
     } else {
         VolumeHealth::Degraded
     }
 }
 
-/// True for a storage migration's target that is not in sync yet, which does not degrade the volume.
-fn is_migration_target(volume: &Volume, replica: &ReplicaView) -> bool {
-    !replica.in_sync && volume.migration.is_some_and(|moving| moving.to.0 == replica.id)
+/// True for a storage migration's target that is not in sync yet, and for its old replica while that is being removed.
+/// Neither degrades the volume.
+fn is_coming_or_going(volume: &Volume, replica: &ReplicaView) -> bool {
+    let Some(moving) = volume.migration.filter(|_| !replica.in_sync) else { return false };
+    moving.to.0 == replica.id || (moving.from.0 == replica.id && moving.verified.is_some())
 }
 
 fn volume_restore(state: &ClusterState, volume: &Volume) -> Option<VolumeRestoreView> {

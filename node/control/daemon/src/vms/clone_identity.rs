@@ -189,6 +189,13 @@ pub(crate) fn never_booted(state: &ClusterState, phase: &VmOwnershipPhase, snaps
     never_started && snapshots.iter().filter(|snapshot| snapshot.size == DISK_BYTES as u64).all(is_unused)
 }
 
+/// The same for a VM's volumes as they are now.
+pub(crate) fn has_never_booted(phase: &VmOwnershipPhase, volumes: &[&Volume]) -> bool {
+    let never_started = matches!(phase, VmOwnershipPhase::Stopped { cause: VmStopCause::NeverStarted });
+    let mut seeds = volumes.iter().filter(|volume| volume.size == DISK_BYTES as u64);
+    never_started && seeds.all(|seed| seed.generation.0 < UNUSED_GENERATION)
+}
+
 #[cfg(test)]
 mod tests {
     use pollux_fixtures::state::volume;

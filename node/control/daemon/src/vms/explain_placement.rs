@@ -66,8 +66,8 @@ pub(crate) fn events<'a>(
     state.events.iter().filter(move |event| event.vm == Some(id))
 }
 
-/// The event that placed the VM: its latest event on its owner, ignoring unsuccessful migrations. For a stopped VM, its
-/// latest event.
+/// The event that placed the VM: its latest event on its owner until it got there, ignoring unsuccessful migrations. For
+/// a stopped VM, its latest event.
 pub(crate) fn placement_event<'a>(state: &'a ClusterState, vm: &Vm) -> Option<&'a ClusterEvent> {
     let owner = vm.phase.owner().map(|owner| owner.node);
     let took_effect = |event: &ClusterEvent| match event.op.and_then(|op| state.operations.get(&op)) {
@@ -75,7 +75,9 @@ pub(crate) fn placement_event<'a>(state: &'a ClusterState, vm: &Vm) -> Option<&'
         // The event belongs to no migration, or to a pruned one.
         None => true,
     };
-    events(state, vm).rev().find(|event| owner.is_none() || (event.node == owner && took_effect(event)))
+    events(state, vm)
+        .rev()
+        .find(|event| owner.is_none() || (event.node == owner && event.at <= vm.phase_changed_at && took_effect(event)))
 }
 
 /// The firmware's last message when no disk boots: from QEMU's BIOS, and from UEFI.

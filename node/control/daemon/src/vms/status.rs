@@ -60,6 +60,8 @@ impl VmService {
             nodes,
             troubles,
             healing,
+            recent_wait: None,
+            worst_wait: None,
             lately,
         })
     }

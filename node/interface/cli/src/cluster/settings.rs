@@ -14,6 +14,7 @@ use crate::{
 pub(crate) const EXAMPLES: &str = "Examples:
   pollux cluster set --rebuild-after 10m --balance auto
   pollux cluster set --rebuild-after off
+  pollux cluster set --default-pool fast
 
 Choose a rebuild delay that is longer than a host's reboot: a replica that returns only needs the writes that it has \
 missed.";
@@ -28,6 +29,9 @@ pub(crate) struct ClusterSetArgs {
     /// Whether the cluster balances its hosts by itself.
     #[arg(long, value_enum, value_name = "MODE", ignore_case = true)]
     balance: Option<BalanceModeArg>,
+    /// Name of the pools that new volumes use unless --pool names others; "" for any pool.
+    #[arg(long, value_name = "POOL")]
+    default_pool: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -61,7 +65,8 @@ pub(crate) async fn set(context: &CliContext, verb: &ClusterSetArgs) -> Result<(
         Some(RebuildDelay::After(delay)) => (Some(true), Some(delay.as_secs())),
     };
     let auto_balance = verb.balance.map(|mode| mode == BalanceModeArg::Auto);
-    let request = SetClusterSettings { auto_rebuild, rebuild_after_s, auto_balance };
+    let request =
+        SetClusterSettings { auto_rebuild, rebuild_after_s, auto_balance, default_pool: verb.default_pool.clone() };
     show(context.format, &context.client.set_settings(&request).await?, text)
 }
 
@@ -75,6 +80,7 @@ pub(crate) fn text(settings: &ClusterSettingsView) -> String {
     list([
         ("rebuild-after", delay.unwrap_or_else(|| "off".to_owned())),
         ("balance", if settings.auto_balance { "auto" } else { "off" }.to_owned()),
+        ("default-pool", settings.default_pool.clone().unwrap_or_else(|| "none".to_owned())),
         ("healing", healing),
         ("notifications", if settings.channels.is_empty() { "none".to_owned() } else { settings.channels.join(", ") }),
     ])

@@ -4,6 +4,7 @@ mod add_replicas;
 pub(crate) mod affinity;
 mod bulk;
 mod cdrom;
+mod clone;
 pub(crate) mod cloud_init_seed;
 mod console;
 mod console_log;
@@ -44,6 +45,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use pollux_api::{ApiError, ErrorKind, StartVm, StopVm, VmAction, VmRunStateView, VmView};
+use pollux_display::natural_order::naturally_sorted;
 
 use super::{
     CliContext,
@@ -61,6 +63,9 @@ pub(crate) enum VmSubcommand {
     /// Import a VM from VMware, VirtualBox, libvirt or Proxmox, with all of its disks.
     #[command(after_help = import::EXAMPLES)]
     Import(Box<import::ImportVmArgs>),
+    /// Clone a VM, even while it runs.
+    #[command(after_help = clone::HELP)]
+    Clone(clone::CloneVmArgs),
     /// Start a VM.
     Start(StartVmArgs),
     /// Stop a VM, and wait until it is off.
@@ -92,6 +97,9 @@ pub(crate) enum VmSubcommand {
     Show {
         /// Name of the VM.
         name: String,
+        /// Add its IDs, CPU flags, machine type, and the state of its QEMU.
+        #[arg(long, short)]
+        verbose: bool,
     },
     /// Print the last 64 KiB of output on a VM's serial console.
     Log {
@@ -113,7 +121,7 @@ pub(crate) enum VmSubcommand {
     /// Eject ISO images from a VM, even while it runs.
     #[command(after_help = cdrom::EXAMPLES)]
     Eject(cdrom::EjectArgs),
-    /// Explain why a VM is on its node, and for each other node whether it could run there.
+    /// Explain why a VM is slow or stopped, why it is on its node, and where else it could run.
     #[command(after_help = why::AFTER_HELP)]
     Why {
         /// Name of the VM.
@@ -183,6 +191,7 @@ pub(crate) async fn run(context: &CliContext, verb: VmSubcommand) -> Result<(), 
     match verb {
         VmSubcommand::Create(create) => Box::pin(create::run(context, *create)).await,
         VmSubcommand::Import(verb) => Box::pin(import::run(context, *verb)).await,
+        VmSubcommand::Clone(verb) => Box::pin(clone::run(context, verb)).await,
         VmSubcommand::Start(verb) => Box::pin(start(context, verb)).await,
         VmSubcommand::Stop(verb) => Box::pin(stop(context, verb)).await,
         VmSubcommand::Grow(verb) => Box::pin(grow::grow(context, verb)).await,
@@ -192,11 +201,11 @@ pub(crate) async fn run(context: &CliContext, verb: VmSubcommand) -> Result<(), 
         VmSubcommand::Rename(verb) => set::rename(context, verb).await,
         VmSubcommand::Export { name } => export::run(context, &name).await,
         VmSubcommand::List(filter) => {
-            context.show_read(&context.client.list_vms(&filter.into()).await?, |vms| view::vm_table(vms, now_ms()))
+            let vms = context.client.list_vms(&filter.into()).await?;
+            context.show_read(&vms, |vms| view::vm_table(&naturally_sorted(vms, |vm| &vm.name), now_ms()))
         }
-        VmSubcommand::Show { name } => {
-            context.show_read(&suggest::find_vm(&context.client, &name).await?, |vm| view::vm_details(vm, now_ms()))
-        }
+        VmSubcommand::Show { name, verbose } => context
+            .show_read(&suggest::find_vm(&context.client, &name).await?, |vm| view::vm_details(vm, now_ms(), verbose)),
         VmSubcommand::Log { name, follow } => console_log::run(context, &name, follow).await,
         VmSubcommand::Why { name } => why::run(context, &name).await,
         VmSubcommand::Console(verb) => console::run(context, &verb).await,

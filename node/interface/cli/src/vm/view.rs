@@ -58,34 +58,40 @@ fn protection_summary(vm: &VmView) -> String {
 /// The labels and values of a part of a VM's details.
 type Rows = Vec<(&'static str, String)>;
 
-/// All details of one VM.
-pub(crate) fn vm_details(vm: &VmView, now: u64) -> String {
-    let mut rows = state_rows(vm, now);
+/// The details of one VM, those that change first. `verbose` adds the ones that only its cluster cares about.
+pub(crate) fn vm_details(vm: &VmView, now: u64, verbose: bool) -> String {
+    let mut rows = vec![("name", vm.name.clone()), ("state", state_and_age(vm, now)), ("node", location(vm))];
     rows.extend(condition_rows(vm, now));
+    rows.extend(protection_rows(vm, now));
     rows.extend(machine_rows(vm));
     rows.extend(storage_rows(vm));
     rows.extend(device_rows(vm));
-    rows.extend(protection_rows(vm, now));
     rows.extend(setting_rows(vm));
     rows.push(("created", format!("{} ({} ago)", format_time(vm.created), age(now, vm.created))));
+    if verbose {
+        rows.extend(internal_rows(vm));
+    }
     list(rows)
 }
 
-fn state_rows(vm: &VmView, now: u64) -> Rows {
+fn internal_rows(vm: &VmView) -> Rows {
     let desired = match vm.desired {
         Desired::Running => "running",
         Desired::Stopped => "stopped",
     };
-    vec![
-        ("name", vm.name.clone()),
+    let mut rows = vec![
         ("id", vm.id.to_string()),
-        ("state", state_and_age(vm, now)),
         ("wanted", desired.to_owned()),
-        ("node", vm.node.clone().unwrap_or_default()),
         ("runtime", if vm.phase == VmOwnershipPhaseView::Stopped { "no QEMU" } else { runtime(vm.runtime) }.to_owned()),
         ("home", vm.home.clone()),
         ("generation", vm.generation.to_string()),
-    ]
+        ("cpu", vm.cpu.clone()),
+        ("machine", vm.machine.clone()),
+    ];
+    rows.extend(vm.uuid.clone().map(|uuid| ("uuid", uuid)));
+    rows.extend(vm.rng.then(|| ("rng", "virtio".to_owned())));
+    rows.extend(vm.generation_id.clone().map(|id| ("vmgenid", id)));
+    rows
 }
 
 /// The VM's current activity or wait, and the known state of its guest.
@@ -128,16 +134,13 @@ fn condition_rows(vm: &VmView, now: u64) -> Rows {
 }
 
 fn machine_rows(vm: &VmView) -> Rows {
-    let mut rows = vec![("memory", mib(vm.memory_mib)), ("vcpus", format!("{} ({})", vm.vcpus, vm.cpu))];
+    let model_without_flags = vm.cpu.split(',').next().unwrap_or_default();
+    let mut rows = vec![("memory", mib(vm.memory_mib)), ("vcpus", format!("{} ({model_without_flags})", vm.vcpus))];
     if let Some(max) = vm.max_memory_mib {
         rows.push(("max memory", mib(max)));
     }
     if let Some(max) = vm.max_vcpus {
         rows.push(("max vcpus", max.to_string()));
-    }
-    rows.push(("machine", vm.machine.clone()));
-    if let Some(uuid) = &vm.uuid {
-        rows.push(("uuid", uuid.clone()));
     }
     if let Some(next) = vm.pending_changes() {
         rows.push(("next start", format!("with {}", pending_changes(next))));
@@ -183,12 +186,6 @@ fn device_rows(vm: &VmView) -> Rows {
     }
     if vm.windows {
         rows.push(("windows", WINDOWS.to_owned()));
-    }
-    if vm.rng {
-        rows.push(("rng", "virtio".to_owned()));
-    }
-    if let Some(id) = &vm.generation_id {
-        rows.push(("vmgenid", id.clone()));
     }
     rows
 }
@@ -344,37 +341,36 @@ pub(crate) mod tests {
 
     #[test]
     fn one_vm_is_told_in_full() {
-        insta::assert_snapshot!(vm_details(&web(), NOW), @r"
-        name        web
-        id          1
-        state       running, for 1m30s
-        wanted      running
-        node        n1
-        runtime     running
-        home        n1
-        generation  3
-        memory      256 MiB
-        vcpus       1 (qemu64)
-        machine     pc-q35-7.2
-        kernel      /boot/vmlinuz
-        initrd      -
-        append      console=ttyS0
-        nic         52:54:00:00:00:01 on br0
-        autostart   yes
-        created     2023-11-14T22:13:20Z (1m30s ago)
+        insta::assert_snapshot!(vm_details(&web(), NOW, false), @r"
+        name       web
+        state      running, for 1m30s
+        node       n1
+        memory     256 MiB
+        vcpus      1 (qemu64)
+        kernel     /boot/vmlinuz
+        initrd     -
+        append     console=ttyS0
+        nic        52:54:00:00:00:01 on br0
+        autostart  yes
+        created    2023-11-14T22:13:20Z (1m30s ago)
         ");
+        let with_flags = VmView { cpu: "Skylake-Server,+pcid".into(), ..web() };
+        let has_internals = |verbose| {
+            ["+pcid", "generation", "runtime"].map(|word| vm_details(&with_flags, NOW, verbose).contains(word))
+        };
+        assert_eq!([has_internals(false), has_internals(true)], [[false; 3], [true; 3]]);
         let mut wide = web();
         wide.nics[0].mtu = 9000;
-        assert!(vm_details(&wide, NOW).contains("52:54:00:00:00:01 on br0, MTU 9000\n"));
+        assert!(vm_details(&wide, NOW, false).contains("52:54:00:00:00:01 on br0, MTU 9000\n"));
         let known = VmView { addresses: Some(vec!["192.0.2.7".into()]), more_addresses: 299, ..web() };
-        assert!(vm_details(&known, NOW).contains("addresses   192.0.2.7, and 299 more\n"));
+        assert!(vm_details(&known, NOW, false).contains("addresses  192.0.2.7, and 299 more\n"));
     }
 
     #[test]
     fn unresponsive_guest_agent_is_shown() {
-        let silent = |ms| vm_details(&VmView { agent_silent_since: Some(NOW - ms), ..web() }, NOW);
+        let silent = |ms| vm_details(&VmView { agent_silent_since: Some(NOW - ms), ..web() }, NOW, false);
         let text = silent(60_000);
-        assert!(text.contains("agent       unresponsive for 1m00s: the guest may be hung\n"), "{text}");
+        assert!(text.contains("agent      unresponsive for 1m00s: the guest may be hung\n"), "{text}");
         assert!(!silent(5_000).contains("unresponsive"), "it may be shutting down");
     }
 
@@ -387,7 +383,7 @@ pub(crate) mod tests {
             next: Some(next.into()),
             ..web()
         };
-        let text = vm_details(&vm, NOW);
+        let text = vm_details(&vm, NOW, false);
         assert!(text.contains("watchdog    restart: if its guest hangs, it restarts\n"), "{text}");
         assert!(text.contains("priority    high: placed before other VMs\n"), "{text}");
         assert!(text.contains("next start  with no watchdog\n"), "{text}");
@@ -397,23 +393,23 @@ pub(crate) mod tests {
     fn disk_stall_is_shown_with_reason() {
         let vm =
             VmView { runtime: VmRunStateView::Paused, trouble: Some("volume data: the pool is full".into()), ..web() };
-        let text = vm_details(&vm, NOW);
-        assert!(text.contains("state       paused; on n1 for 1m30s\n"), "{text}");
-        assert!(text.contains("waits       volume data: the pool is full;"), "{text}");
+        let text = vm_details(&vm, NOW, false);
+        assert!(text.contains("state      paused; on n1 for 1m30s\n"), "{text}");
+        assert!(text.contains("waits      volume data: the pool is full;"), "{text}");
         let row = vm_table(&[vm], NOW);
         assert!(row.contains(" paused ") && row.contains("volume data: the pool is full"), "{row}");
         assert!(!row.contains("1m30s"), "it has not been paused for as long as it is on its node: {row}");
         let alone = VmView { runtime: VmRunStateView::Waiting, ..web() };
-        assert!(vm_details(&alone, NOW).contains("state       waiting for its lease; on n1 for 1m30s\n"));
-        assert!(!vm_details(&web(), NOW).contains("waits"), "one that runs waits for nothing");
+        assert!(vm_details(&alone, NOW, false).contains("state      waiting for its lease; on n1 for 1m30s\n"));
+        assert!(!vm_details(&web(), NOW, false).contains("waits"), "one that runs waits for nothing");
     }
 
     #[test]
     fn network_loss_is_shown_with_reason() {
         let why = "52:54:00:00:00:01: the bridge 'br0' is not on this host";
         let vm = VmView { cut_off: Some(why.into()), ..web() };
-        let text = vm_details(&vm, NOW);
-        assert!(text.contains(&format!("cut off     {why};")), "{text}");
+        let text = vm_details(&vm, NOW, false);
+        assert!(text.contains(&format!("cut off    {why};")), "{text}");
         let row = vm_table(&[vm], NOW);
         assert!(row.contains(" running ") && row.contains(why), "it runs: {row}");
     }
@@ -429,19 +425,19 @@ pub(crate) mod tests {
             sata: false,
         };
         let vm = VmView { kernel: String::new(), disks: vec![disk("root", true), disk("data", false)], ..web() };
-        let text = vm_details(&vm, NOW);
+        let text = vm_details(&vm, NOW, false);
         assert!(text.contains("boots from  volume root, through the BIOS\n"), "{text}");
         assert!(text.contains("volume data, 10.0 GiB, in the guest /dev/disk/by-id/virtio-volume-8\n"), "{text}");
         assert!(!text.contains("kernel"), "{text}");
 
         let by_uefi = VmView { firmware: Some("web-firmware".into()), ..vm };
-        let text = vm_details(&by_uefi, NOW);
+        let text = vm_details(&by_uefi, NOW, false);
         assert!(text.contains("boots from  volume root, through UEFI\n"), "{text}");
         assert!(text.contains("firmware    UEFI, its variables in volume web-firmware\n"), "{text}");
         assert!(!text.contains("unsaved"), "{text}");
         let why = "volume web-firmware: not saved for 12 s: the pool is full";
         let unsaved = VmView { unsaved: Some(why.into()), ..by_uefi };
-        let text = vm_details(&unsaved, NOW);
+        let text = vm_details(&unsaved, NOW, false);
         assert!(text.contains(&format!("unsaved     firmware variables: {why};")), "{text}");
         let row = vm_table(&[unsaved], NOW);
         assert!(row.contains(" running ") && row.contains(why), "it runs: {row}");

@@ -1,4 +1,4 @@
-//! `pollux vm why`: explains the placement of a VM.
+//! `pollux vm why`: explains the placement of a VM, and what slows it down.
 
 use pollux_api::{OperationResult, OperationView, PlacementCandidateView, PlacementExplanationView};
 
@@ -11,7 +11,8 @@ use crate::{
 };
 
 pub(crate) const AFTER_HELP: &str = "\
-The table lists every node, with everything that currently blocks the VM from running there. Nothing is started. \
+`slowed by` and `worst in 24 h` name what the guest waited for most, if that took 5 % of its time: a core, its host's \
+disk, a replica, or the link to one. The table lists every node, with everything that currently blocks the VM from running there. Nothing is started. \
 `pollux vm migrate VM --to NODE --dry-run` shows the cost of a migration.";
 
 pub(crate) async fn run(context: &CliContext, name: &str) -> Result<(), CliError> {
@@ -58,6 +59,13 @@ fn summary_rows(why: &PlacementExplanationView, now: u64) -> Vec<(&'static str, 
     if vm.failed_starts > 0 {
         rows.push(("starts", format!("{} failed in a row; the next attempt follows automatically", vm.failed_starts)));
     }
+    if let Some(wait) = &why.recent_wait {
+        rows.push(("slowed by", format!("in the last 5 minutes it {}", wait.text)));
+    }
+    if let Some(wait) = &why.worst_wait {
+        let when = format!("{}, {} ago", format_time(wait.at), age(now, wait.at));
+        rows.push(("worst in 24 h", format!("in the minute before {when}, it {}", wait.text)));
+    }
     if let Some(last) = &why.last_move {
         rows.push(("last migration", migration_text(last, now)));
     }
@@ -94,7 +102,7 @@ fn migration_text(operation: &OperationView, now: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use pollux_api::{Blocker, EventView, VmView};
+    use pollux_api::{Blocker, Bottleneck, EventView, VmView, WaitCause};
 
     const NOW: u64 = 1_700_000_090_000;
 
@@ -127,6 +135,8 @@ mod tests {
             ],
             troubles: Vec::new(),
             healing: Vec::new(),
+            recent_wait: Some(Bottleneck::new(NOW, WaitCause::Cpu, 12, None)),
+            worst_wait: Some(Bottleneck::new(NOW - 30_000_000, WaitCause::Link, 63, Some(12_340))),
             lately: vec![event(6, "VM web was created on n1"), event(7, "VM web starts on n1")],
         };
         insta::assert_snapshot!(text(&why, NOW));

@@ -73,8 +73,9 @@ pub(crate) struct ImportVolumeArgs {
     /// File with changes since that image, written by `volume export --since`; repeatable, oldest first.
     #[arg(long, value_name = "FILE")]
     changes: Vec<PathBuf>,
-    /// Pool for a replica; repeatable, one to three. A name without its node means the pools of that name on two nodes.
-    #[arg(long = "pool", value_name = "NODE:POOL", required = true)]
+    /// Pool for a replica; repeatable, one to three. A name without its node means the pools of that name on two nodes
+    /// [default: as for `volume create`].
+    #[arg(long = "pool", value_name = "NODE:POOL")]
     pools: Vec<String>,
     /// Size of the volume, if larger than the disk in the image.
     #[arg(long, value_name = "SIZE", value_parser = size)]
@@ -190,7 +191,9 @@ async fn finish(
             return Err(error.into());
         }
         let what = match end.kind {
-            TransferKind::Import => format!("volume {} was not imported and does not exist", end.volume),
+            TransferKind::Import | TransferKind::Clone => {
+                format!("volume {} was not imported and does not exist", end.volume)
+            }
             TransferKind::Export => format!("volume {} was not exported to {}", end.volume, end.path),
         };
         return Err(CliError::wrap(CliExit::Failed, what, error));
@@ -209,7 +212,9 @@ fn result_text(end: &ImportExportJobView, since: Option<&str>) -> String {
         (_, Some(since)) => {
             format!("{path} holds what changed on volume {volume} since {since}, and is compared: {written}\n")
         }
-        (TransferKind::Import, None) => format!("volume {volume} is imported from {path} and compared; {data}\n"),
+        (TransferKind::Import | TransferKind::Clone, None) => {
+            format!("volume {volume} is imported from {path} and compared; {data}\n")
+        }
         (TransferKind::Export, None) => format!("{path} is exported from volume {volume} and compared; {data}\n"),
     }
 }
@@ -295,7 +300,7 @@ impl VolumeJobProgressView for ImportExportJobView {
 
     fn status_line(&self) -> String {
         let (from, to) = match self.kind {
-            TransferKind::Import => (&self.path, &self.volume),
+            TransferKind::Import | TransferKind::Clone => (&self.path, &self.volume),
             TransferKind::Export => (&self.volume, &self.path),
         };
         let done = match self.read_bytes {
@@ -306,7 +311,11 @@ impl VolumeJobProgressView for ImportExportJobView {
     }
 
     async fn poll_status(&self, client: &ApiClient, seen: Option<&ETagged<Self>>, wait: Duration) -> Polled<Self> {
-        let latest = client.transfer_after(&self.id.to_string(), seen, wait).await?;
+        let id = self.id.to_string();
+        let latest = match &self.node {
+            Some(node) => client.node_transfer_after(node, &id, seen, wait).await?,
+            None => client.transfer_after(&id, seen, wait).await?,
+        };
         // Each daemon counts from 1, and another one may have answered.
         let is_same_job = latest.view.started == self.started && latest.view.volume == self.volume;
         if !is_same_job {

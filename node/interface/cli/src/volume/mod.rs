@@ -1,7 +1,7 @@
 //! `pollux volume`: virtual disks that belong to the cluster.
 
 mod accept_stale_replica;
-mod import_export;
+pub(crate) mod import_export;
 mod migrate;
 pub(crate) mod progress;
 pub(crate) mod redundancy_warnings;
@@ -17,6 +17,7 @@ use pollux_api::{
     AddReplica, ApiError, AttachVolume, CreateVolume, DeleteVolume, ErrorCode, ErrorKind, GrowVolume, PlanDevices,
     RenameVolume, SetVolume, VolumeHealth, VolumeView, size::size,
 };
+use pollux_display::natural_order::naturally_sorted;
 use pollux_http::client::ApiClient;
 use pollux_state::limits::INITIAL_REPLICAS_MAX;
 
@@ -149,8 +150,8 @@ pub(crate) struct CreateVolumeArgs {
     #[arg(long, value_name = "SIZE", value_parser = size)]
     size: u64,
     /// Pool for a replica; repeatable, one to three. A name without its node, such as `fast`, means the pools of that
-    /// name on two nodes.
-    #[arg(long = "pool", value_name = "NODE:POOL", required = true)]
+    /// name on two nodes [default: the cluster's default pool, or those with the most room, on two nodes].
+    #[arg(long = "pool", value_name = "NODE:POOL")]
     pools: Vec<String>,
     /// Do not wait until the replicas exist.
     #[arg(long)]
@@ -211,9 +212,9 @@ pub(crate) async fn run(context: &CliContext, verb: VolumeSubcommand) -> Result<
         VolumeSubcommand::Create(verb) => create(context, verb).await,
         VolumeSubcommand::Import(verb) => import_export::import(context, verb).await,
         VolumeSubcommand::Export(verb) => import_export::export(context, verb).await,
-        VolumeSubcommand::List(filter) => {
-            context.show_read(&client.list_volumes(&filter.into()).await?, |volumes| view::volume_table(volumes))
-        }
+        VolumeSubcommand::List(filter) => context.show_read(&client.list_volumes(&filter.into()).await?, |volumes| {
+            view::volume_table(&naturally_sorted(volumes, |volume| &volume.name))
+        }),
         VolumeSubcommand::Show { name } => {
             let volume = suggest::or_similar_volume(client, &name, client.volume(&name).await).await?;
             context.show_read(&volume, |volume| view::volume_details(volume, now_ms()))
@@ -337,7 +338,7 @@ async fn create(context: &CliContext, verb: CreateVolumeArgs) -> Result<(), CliE
         return Err(CliError::usage(why));
     }
 
-    let pools = pool_selection::select_pools(client, &verb.pools).await?;
+    let pools = pool_selection::select_named_pools(client, &verb.pools).await?;
     let request = CreateVolume { name: verb.name, size_bytes: verb.size, pools, managed_by: String::new() };
     let mut volume = match client.create_volume(&request).await {
         Ok(volume) => volume,

@@ -4,7 +4,7 @@
 //! Request, 32 bytes                               Reply, 16 bytes
 //!  0  1 read, 2 write, 3 zeros, 4 zeros that       0  1 done, 2 no space, 3 failed: a text, 4 fenced,
 //!     may become a hole, 5 trim, 6 copy,              5 session closed: a text, 6 a digest
-//!     7 flush, 8 metadata update, 9 SHA-256,       1  zero
+//!     7 flush, 8 metadata update, 9 SHA-256,       1  the replica's time if requested, or zero
 //!     10 BLAKE3
 //!  1  1: durable                                   2  number of pieces
 //!  2  number of pieces                             4  length of the data, text or digest, bytes
@@ -33,6 +33,7 @@ use zerocopy::{
     little_endian::{U16, U32, U64},
 };
 
+use super::service_time::ServiceTime;
 use crate::{
     range_digest::{self, DIGEST_BYTES},
     replica_client::{ReplicaReply, ReplicaRequest},
@@ -99,7 +100,7 @@ pub(crate) struct ReplicaRequestHeader {
 #[repr(C)]
 pub(crate) struct ReplicaReplyHeader {
     outcome: u8,
-    zero: u8,
+    service_time: u8,
     pieces: U16,
     payload_len: U32,
     tag: U64,
@@ -141,7 +142,7 @@ pub(crate) trait ReplicaFrameHeader: Copy + FromBytes + IntoBytes + Immutable + 
 /// A message from the replica's side.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ReplicaReplyFrame {
-    Reply(ReplicaReply),
+    Reply(ReplicaReply, ServiceTime),
     /// The session is over, for this reason.
     Closed(String),
 }
@@ -217,9 +218,6 @@ impl ReplicaFrameHeader for ReplicaReplyHeader {
     }
 
     fn read(self, pieces: Vec<ReadSegment>, body: &[u8]) -> Result<ReplicaReplyFrame, MalformedReplicaFrame> {
-        if self.zero != 0 {
-            return Err(MalformedReplicaFrame("a reply with reserved fields set"));
-        }
         if self.outcome != DONE && !pieces.is_empty() {
             return Err(MalformedReplicaFrame("a reply with both a failure and data"));
         }
@@ -233,7 +231,8 @@ impl ReplicaFrameHeader for ReplicaReplyHeader {
             CLOSED => return Ok(ReplicaReplyFrame::Closed(text())),
             _ => return Err(MalformedReplicaFrame("an unknown reply type")),
         };
-        Ok(ReplicaReplyFrame::Reply(ReplicaReply { tag: ReplicaOpTag(self.tag.get()), outcome }))
+        let reply = ReplicaReply { tag: ReplicaOpTag(self.tag.get()), outcome };
+        Ok(ReplicaReplyFrame::Reply(reply, ServiceTime(self.service_time)))
     }
 }
 
@@ -316,7 +315,12 @@ impl ReplicaFrameEncoder {
     }
 
     /// Appends a reply.
-    pub(crate) fn reply(&mut self, ReplicaReply { tag, outcome }: ReplicaReply, out: &mut ReplicaSendQueue) {
+    pub(crate) fn reply(
+        &mut self,
+        ReplicaReply { tag, outcome }: ReplicaReply,
+        ServiceTime(service_time): ServiceTime,
+        out: &mut ReplicaSendQueue,
+    ) {
         let data = match outcome {
             Ok(data) => data,
             Err(failure) => return self.failure(tag, &failure, out),
@@ -327,7 +331,8 @@ impl ReplicaFrameEncoder {
         }
         match sizes(&data, &[]) {
             Ok((pieces, payload_len)) => {
-                let header = ReplicaReplyHeader { outcome: DONE, zero: 0, pieces, payload_len, tag: U64::new(tag.0) };
+                let header =
+                    ReplicaReplyHeader { outcome: DONE, service_time, pieces, payload_len, tag: U64::new(tag.0) };
                 self.frame(header.as_bytes(), data, &[], out);
             }
             Err(too_large) => self.failure(tag, &too_large, out),
@@ -354,7 +359,8 @@ impl ReplicaFrameEncoder {
 
     fn short_reply(&mut self, outcome: u8, tag: ReplicaOpTag, body: &[u8], out: &mut ReplicaSendQueue) {
         let payload_len = U32::new(u32::try_from(body.len()).expect("texts and digests are short"));
-        let header = ReplicaReplyHeader { outcome, zero: 0, pieces: U16::ZERO, payload_len, tag: U64::new(tag.0) };
+        let header =
+            ReplicaReplyHeader { outcome, service_time: 0, pieces: U16::ZERO, payload_len, tag: U64::new(tag.0) };
         self.frame(header.as_bytes(), Vec::new(), body, out);
     }
 

@@ -103,10 +103,10 @@ proptest! {
     ) {
         let mut encoder = ReplicaFrameEncoder::default();
         let mut out = ReplicaSendQueue::default();
-        replies.iter().for_each(|done| encoder.reply(done.clone(), &mut out));
+        replies.iter().for_each(|done| encoder.reply(done.clone(), ServiceTime::default(), &mut out));
         encoder.close(&why, &mut out);
         let decoded = decode::<ReplicaReplyHeader>(&bytes(&out), chunk).unwrap();
-        let sent = replies.into_iter().map(ReplicaReplyFrame::Reply).chain([ReplicaReplyFrame::Closed(why)]);
+        let sent = replies.into_iter().map(|reply| ReplicaReplyFrame::Reply(reply, ServiceTime::default())).chain([ReplicaReplyFrame::Closed(why)]);
         prop_assert!(decoded.into_iter().eq(sent));
     }
 
@@ -179,7 +179,11 @@ fn frames_match_golden_bytes() {
     assert_eq!(bytes(&out), golden);
 
     let mut out = ReplicaSendQueue::default();
-    encoder.reply(ReplicaReply { tag: ReplicaOpTag(3), outcome: Err(ReplicaOpError::Io("no".into())) }, &mut out);
+    encoder.reply(
+        ReplicaReply { tag: ReplicaOpTag(3), outcome: Err(ReplicaOpError::Io("no".into())) },
+        ServiceTime::default(),
+        &mut out,
+    );
     assert_eq!(bytes(&out), [&[3, 0, 0, 0, 2, 0, 0, 0][..], &3_u64.to_le_bytes(), b"no"].concat());
 }
 
@@ -229,4 +233,15 @@ fn oversized_request_is_not_encoded() {
     let request = ReplicaRequest { tag: ReplicaOpTag(1), op: ReplicaOp::Copy { read: ReplicaOpTag(0) }, range, data };
     encoder.request(request, &mut out).unwrap_err();
     assert_eq!(out.bytes(), 0);
+}
+
+#[test]
+fn a_reply_has_its_service_time_in_the_second_byte() {
+    let reply = ReplicaReply { tag: ReplicaOpTag(3), outcome: Ok(Vec::new()) };
+    let mut out = ReplicaSendQueue::default();
+    ReplicaFrameEncoder::default().reply(reply.clone(), ServiceTime(64), &mut out);
+
+    assert_eq!(bytes(&out)[..], [1, 64, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0]);
+    let decoded = decode::<ReplicaReplyHeader>(&bytes(&out), 16).unwrap();
+    assert_eq!(decoded, [ReplicaReplyFrame::Reply(reply, ServiceTime(64))]);
 }

@@ -20,6 +20,7 @@ mod frame_stream;
 pub(crate) mod frames;
 mod remote_replica_client;
 mod serve;
+pub(crate) mod service_time;
 
 use std::time::Duration;
 
@@ -53,6 +54,9 @@ struct ReplicaOpenRequest {
     incarnation: Incarnation,
     session: ReplicaSessionId,
     size: u64,
+    /// Replies should say how long the replica took. Older versions reject such replies.
+    #[serde(default)]
+    wants_service_times: bool,
 }
 
 /// The response to it.

@@ -3,6 +3,7 @@
 use std::{
     collections::HashMap,
     task::{Context, Poll},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -24,6 +25,7 @@ use super::{
     copy_streams::CopyStreams,
     frame_stream::{FrameStream, FrameStreamEnd},
     frames::{MalformedReplicaFrame, ReplicaFrameEncoder, ReplicaReplyFrame, ReplicaReplyHeader},
+    service_time::ServiceTime,
 };
 use crate::{
     range_digest::DIGEST_BYTES,
@@ -107,14 +109,22 @@ pub struct RemoteReplica {
     /// `None` if the replica's node has an older version, or the session has ended.
     copy_streams: Option<CopyStreams>,
     encoder: ReplicaFrameEncoder,
-    /// Requests in flight, with the number of bytes that each will read.
-    open: HashMap<ReplicaOpTag, u64>,
+    requests: SentRequests,
     /// Requests that could not be sent.
     failed: Vec<ReplicaReply>,
     /// The reason why the session has ended, until it is reported.
     error: Option<ReplicaSessionError>,
     closed: bool,
     blake3: bool,
+}
+
+/// The requests of a session that await their replies.
+#[derive(Default)]
+struct SentRequests {
+    /// Each with the number of bytes that it will read, and the time of its submission.
+    open: HashMap<ReplicaOpTag, (u64, Instant)>,
+    /// The time on the link of those that the last poll completed.
+    link_times: Vec<(ReplicaOpTag, Duration)>,
 }
 
 impl RemoteReplica {
@@ -130,7 +140,15 @@ impl RemoteReplica {
         let node = to.node;
         let ReplicaClaim { volume, replica, generation, owner, session, size } = *claim;
         // The owner's node is left out: the server takes it from the link, which authenticates the sender.
-        let request = ReplicaOpenRequest { volume, replica, generation, incarnation: owner.incarnation, session, size };
+        let request = ReplicaOpenRequest {
+            volume,
+            replica,
+            generation,
+            incarnation: owner.incarnation,
+            session,
+            size,
+            wants_service_times: true,
+        };
         let header = Bytes::from(cbor_record::encode(&request, EncodedSizeLimit::Small).expect("numbers fit"));
 
         // Opening the stream and waiting for the response share one time limit.
@@ -155,7 +173,7 @@ impl RemoteReplica {
                     stream: FrameStream::new(send, recv, BufferPool::default()),
                     copy_streams: copy_streams.then(|| CopyStreams::new(endpoint.clone(), *to, header)),
                     encoder: ReplicaFrameEncoder::default(),
-                    open: HashMap::new(),
+                    requests: SentRequests::default(),
                     failed: Vec::new(),
                     error: None,
                     closed: false,
@@ -185,7 +203,7 @@ impl RemoteReplica {
         let stream = copy_stream.unwrap_or(&mut self.stream);
         match self.encoder.request(request, &mut stream.out) {
             Ok(()) => {
-                self.open.insert(tag, reply_bytes);
+                self.requests.open.insert(tag, (reply_bytes, Instant::now()));
             }
             Err(failure) => self.failed.push(ReplicaReply { tag, outcome: Err(failure) }),
         }
@@ -193,20 +211,20 @@ impl RemoteReplica {
 
     /// Sends and receives on all streams. The session ends with any of them, since its requests would get no reply.
     fn poll_streams(&mut self, cx: &mut Context<'_>, done: &mut Vec<ReplicaReply>) -> Result<(), ReplicaSessionError> {
-        exchange(&mut self.stream, cx, &mut self.open, done)?;
+        exchange(&mut self.stream, cx, &mut self.requests, done)?;
         let Some(copy_streams) = &mut self.copy_streams else { return Ok(()) };
         for stream in copy_streams.poll(cx) {
-            exchange(stream, cx, &mut self.open, done)?;
+            exchange(stream, cx, &mut self.requests, done)?;
         }
         Ok(())
     }
 }
 
-/// Sends a stream's requests, and appends its replies to `done`. `open` has the requests in flight.
+/// Sends a stream's requests, and appends its replies to `done`.
 fn exchange(
     stream: &mut FrameStream<ReplicaReplyHeader>,
     cx: &mut Context<'_>,
-    open: &mut HashMap<ReplicaOpTag, u64>,
+    requests: &mut SentRequests,
     done: &mut Vec<ReplicaReply>,
 ) -> Result<(), ReplicaSessionError> {
     let sent = stream.flush(cx);
@@ -214,7 +232,7 @@ fn exchange(
     // it may carry the peer's reason for closing the session.
     while let Some(frame) = stream.next_frame(cx)? {
         match frame {
-            ReplicaReplyFrame::Reply(reply) => done.push(check_reply(open, reply)?),
+            ReplicaReplyFrame::Reply(reply, service_time) => done.push(requests.complete(reply, service_time)?),
             ReplicaReplyFrame::Closed(reason) => {
                 return Err(ReplicaSessionError::Peer(rpc_error_codes::RemoteError(reason)));
             }
@@ -224,24 +242,37 @@ fn exchange(
     Ok(())
 }
 
-fn check_reply(
-    open: &mut HashMap<ReplicaOpTag, u64>,
-    reply: ReplicaReply,
-) -> Result<ReplicaReply, ReplicaSessionError> {
-    let Some(expected) = open.remove(&reply.tag) else { return Err(ReplicaSessionError::UnknownTag) };
-    if let Ok(pieces) = &reply.outcome {
-        let read = ReadSegment::total_bytes(pieces);
-        // The volume passes this data on unchecked, to the guest or to another replica.
-        if read != expected {
-            return Err(ReplicaSessionError::WrongLength(read, expected));
+impl SentRequests {
+    fn complete(
+        &mut self,
+        reply: ReplicaReply,
+        service_time: ServiceTime,
+    ) -> Result<ReplicaReply, ReplicaSessionError> {
+        let Some((expected, sent_at)) = self.open.remove(&reply.tag) else {
+            return Err(ReplicaSessionError::UnknownTag);
+        };
+        if let Ok(pieces) = &reply.outcome {
+            let read = ReadSegment::total_bytes(pieces);
+            // The volume passes this data on unchecked, to the guest or to another replica.
+            if read != expected {
+                return Err(ReplicaSessionError::WrongLength(read, expected));
+            }
         }
+        if let Some(service_time) = service_time.duration() {
+            self.link_times.push((reply.tag, sent_at.elapsed().saturating_sub(service_time)));
+        }
+        Ok(reply)
     }
-    Ok(reply)
 }
 
 impl ReplicaClient for RemoteReplica {
     fn is_remote(&self) -> bool {
         true
+    }
+
+    fn link_time(&self, tag: ReplicaOpTag) -> Duration {
+        let found = self.requests.link_times.iter().find(|(answered, _)| *answered == tag);
+        found.map_or(Duration::ZERO, |(_, time)| *time)
     }
 
     fn supports_blake3(&self) -> bool {
@@ -266,6 +297,7 @@ impl ReplicaClient for RemoteReplica {
         }
 
         let before = done.len();
+        self.requests.link_times.clear();
         done.append(&mut self.failed);
         if self.error.is_none() {
             self.error = self.poll_streams(cx, done).err();

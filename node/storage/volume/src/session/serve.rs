@@ -11,12 +11,13 @@ use pollux_disk::{BufferPool, ReadSegment};
 use pollux_link::{COPY_CONNECTIONS, PeerLinkStreamError, RecvStream, SendStream, VerifiedPeer};
 use pollux_mirror::{ReplicaOp, ReplicaOpTag};
 use pollux_wire::{cbor_record, codec, id::Owner, limits::EncodedSizeLimit};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::{
     BYTES_IN_FLIGHT_MAX, OPEN_TIMEOUT, REQUESTS_IN_FLIGHT_MAX, ReplicaOpenRequest, ReplicaOpenResponse,
     frame_stream::{FrameStream, FrameStreamEnd},
     frames::{ReplicaFrameEncoder, ReplicaRequestHeader},
+    service_time::ServiceTime,
 };
 use crate::{
     copy_stream_inbox::CopyStreamInbox,
@@ -66,10 +67,11 @@ pub async fn serve(
     mut send: SendStream,
     recv: RecvStream,
 ) -> ReplicaSessionEndReason {
-    let claim = match decode_claim(peer, header) {
-        Ok(claim) => claim,
+    let request = match decode_request(header) {
+        Ok(request) => request,
         Err(error) => return ReplicaSessionEndReason::Handshake(error),
     };
+    let claim = claim_of(peer, &request);
 
     let opened = timeout(OPEN_TIMEOUT, open(registry, authorizer, peer, &claim)).await.unwrap_or_else(|_| {
         let why = format!("requests of the previous session are still in flight after {} s", OPEN_TIMEOUT.as_secs());
@@ -91,7 +93,7 @@ pub async fn serve(
             if let Err(error) = send_response(&mut send, &response).await {
                 return ReplicaSessionEndReason::Stream(error);
             }
-            let mut session = ReplicaServerSession::new(client, inbox, send, recv);
+            let mut session = ReplicaServerSession::new(client, inbox, (send, recv), request.wants_service_times);
             let end = poll_fn(|cx| session.poll_io(cx)).await;
             session.send_close(&end).await;
             end
@@ -119,16 +121,19 @@ pub fn accept_copy_stream(
     send: SendStream,
     recv: RecvStream,
 ) {
-    match decode_claim(peer, header) {
-        Ok(claim) => registry.copy_streams().deliver(&claim, (send, recv)),
+    match decode_request(header) {
+        Ok(request) => registry.copy_streams().deliver(&claim_of(peer, &request), (send, recv)),
         Err(error) => tracing::warn!(peer = %peer.node, %error, "another daemon sent a malformed header for a copy"),
     }
 }
 
-fn decode_claim(peer: &VerifiedPeer, header: &Bytes) -> Result<ReplicaClaim, codec::WireDecodeError> {
-    let ReplicaOpenRequest { volume, replica, generation, incarnation, session, size } =
-        cbor_record::decode(header, EncodedSizeLimit::Small)?;
-    Ok(ReplicaClaim { volume, replica, generation, owner: Owner { node: peer.node, incarnation }, session, size })
+fn decode_request(header: &Bytes) -> Result<ReplicaOpenRequest, codec::WireDecodeError> {
+    cbor_record::decode(header, EncodedSizeLimit::Small)
+}
+
+fn claim_of(peer: &VerifiedPeer, request: &ReplicaOpenRequest) -> ReplicaClaim {
+    let ReplicaOpenRequest { volume, replica, generation, incarnation, session, size, .. } = *request;
+    ReplicaClaim { volume, replica, generation, owner: Owner { node: peer.node, incarnation }, session, size }
 }
 
 async fn open(
@@ -161,6 +166,7 @@ struct ReplicaServerSession {
     /// The bytes of `in_flight`.
     bytes: usize,
     done: Vec<ReplicaReply>,
+    sends_service_times: bool,
 }
 
 struct RequestInFlight {
@@ -168,10 +174,16 @@ struct RequestInFlight {
     stream: u64,
     /// Its data, or that which it reads.
     bytes: usize,
+    received_at: Instant,
 }
 
 impl ReplicaServerSession {
-    fn new(replica: LocalReplica, inbox: CopyStreamInbox, send: SendStream, recv: RecvStream) -> Self {
+    fn new(
+        replica: LocalReplica,
+        inbox: CopyStreamInbox,
+        (send, recv): (SendStream, RecvStream),
+        sends_service_times: bool,
+    ) -> Self {
         let buffers = BufferPool::default();
         Self {
             replica,
@@ -183,6 +195,7 @@ impl ReplicaServerSession {
             in_flight: HashMap::new(),
             bytes: 0,
             done: Vec::new(),
+            sends_service_times,
         }
     }
 
@@ -274,7 +287,8 @@ impl ReplicaServerSession {
         let written_bytes = ReadSegment::total_bytes(&request.data);
         let bytes = usize::try_from(written_bytes + read_bytes).unwrap_or(BYTES_IN_FLIGHT_MAX);
         // Two requests with one tag would get ambiguous replies, and count as one against the limit.
-        if self.in_flight.insert(request.tag, RequestInFlight { stream, bytes }).is_some() {
+        if self.in_flight.insert(request.tag, RequestInFlight { stream, bytes, received_at: Instant::now() }).is_some()
+        {
             return Err(ReplicaSessionEndReason::Malformed(format!("duplicate request tag {}", request.tag.0)));
         }
         self.bytes += bytes;
@@ -290,10 +304,13 @@ impl ReplicaServerSession {
             Poll::Ready(Err(broken)) => return Err(ReplicaSessionEndReason::Revoked(broken)),
         }
         for reply in self.done.drain(..) {
-            let Some(RequestInFlight { stream, bytes }) = self.in_flight.remove(&reply.tag) else { continue };
+            let Some(RequestInFlight { stream, bytes, received_at }) = self.in_flight.remove(&reply.tag) else {
+                continue;
+            };
             self.bytes -= bytes;
             if let Some(stream) = self.streams.get_mut(&stream) {
-                self.encoder.reply(reply, &mut stream.out);
+                let time = self.sends_service_times.then(|| ServiceTime::at_least(received_at.elapsed()));
+                self.encoder.reply(reply, time.unwrap_or_default(), &mut stream.out);
             }
         }
         Ok(true)

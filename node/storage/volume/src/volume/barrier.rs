@@ -272,6 +272,13 @@ impl Volume {
         barrier.purpose == BarrierPurpose::Restore && !barrier.closed_to_writes.is_empty()
     }
 
+    /// True while a backup or a clone has its barrier.
+    pub(super) fn is_being_backed_up(&self) -> bool {
+        self.barrier
+            .as_ref()
+            .is_some_and(|barrier| barrier.purpose == BarrierPurpose::Backup && !barrier.is_abandoned())
+    }
+
     pub(super) fn install_barrier(&mut self, purpose: BarrierPurpose, mut closed: VolumeChunkSet) -> InstalledBarrier {
         self.lift_barrier();
         closed.clip(self.size);

@@ -89,8 +89,8 @@ pub(super) enum VolumeControlRequest {
     Finish { done: oneshot::Sender<bool> },
     /// A lockstep epoch, or lockstep itself, has ended; the secondary may resume from any of `replicas`.
     Epoch { replicas: Vec<ReplicaId>, epoch: Option<EpochBoundary>, done: oneshot::Sender<Vec<ReplicaId>> },
-    /// Fix the present content, and return the changes since an earlier moment.
-    PointInTime { request: Box<PointInTimeRequest>, reply: oneshot::Sender<PointInTimeReply> },
+    /// Fix the present content, and return the changes since an earlier moment; without a request, everything.
+    PointInTime { request: Option<Box<PointInTimeRequest>>, reply: oneshot::Sender<PointInTimeReply> },
     /// Act on the barrier with this ID.
     Barrier { id: u64, action: BarrierAction, reply: oneshot::Sender<BarrierReply> },
     /// Compare the replicas.
@@ -264,7 +264,10 @@ impl Volume {
             }
             VolumeControlRequest::Compare { range, input, found } => self.compare(range, *input, found),
             VolumeControlRequest::PointInTime { request, reply } => {
-                let point_in_time = self.begin_point_in_time(*request);
+                let point_in_time = match request {
+                    Some(request) => self.begin_point_in_time(*request),
+                    None => self.begin_full_point_in_time(),
+                };
                 // If the caller has stopped waiting, the barrier goes with the next request.
                 let _ = reply.send(point_in_time);
             }

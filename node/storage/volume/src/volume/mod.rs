@@ -14,6 +14,7 @@
 mod barrier;
 mod compare;
 mod handle;
+mod latency_split;
 mod point_in_time;
 mod replica_connections;
 mod resize;
@@ -45,6 +46,7 @@ use tokio_stream::wrappers::WatchStream;
 use self::{
     barrier::Barrier,
     handle::VolumeControlRequest,
+    latency_split::{RemoteLatency, Responder},
     replica_connections::{PendingVolumeTakeback, ReplicaConnections},
     resize::PendingVolumeResize,
     resync_rate::ResyncThrottle,
@@ -94,7 +96,10 @@ pub struct Volume {
     /// Data that was read for copying, until the mirror asks for the copy.
     copy_data: BTreeMap<ReplicaOpTag, Vec<ReadSegment>>,
     /// Buffer for the answers of replicas.
-    replies: Vec<ReplicaReply>,
+    replies: Vec<(ReplicaReply, Responder)>,
+    /// Set while one of them is handled.
+    responder: Option<Responder>,
+    remote_latency: RemoteLatency,
     events: VecDeque<MirrorInput>,
     done: Vec<DiskOpCompletion>,
 
@@ -136,14 +141,20 @@ struct PendingGuestIo {
     requester: Requester,
     operation: DiskOp,
     read: Vec<ReadSegment>,
-    /// The time at which it came, unless it waits for stable storage.
-    since: Option<Instant>,
+    since: Instant,
+    /// True if its latency steers the rate of copying.
+    steers_copying: bool,
 }
 
 impl Volume {
     /// True after [`VolumeHandle::relinquish`], unless it had ended before.
     pub(crate) fn is_relinquished(&self) -> bool {
         self.relinquished
+    }
+
+    /// The time for which the guest's requests have waited for other hosts since the last call.
+    pub(crate) fn take_remote_latency(&mut self) -> RemoteLatency {
+        std::mem::take(&mut self.remote_latency)
     }
 
     /// True if its replicas must get no further requests.
@@ -272,9 +283,13 @@ impl Volume {
             return;
         }
 
-        let Some(PendingGuestIo { requester, operation, read, since }) = self.pending.remove(&request) else { return };
-        if let Some(since) = since {
-            self.throttle.record_latency(since.elapsed());
+        let Some(PendingGuestIo { requester, operation, read, since, steers_copying }) = self.pending.remove(&request)
+        else {
+            return;
+        };
+        let latency = since.elapsed();
+        if steers_copying {
+            self.throttle.record_latency(latency);
         }
         let result = match &answer {
             Ok(()) if matches!(operation, DiskOp::Read { .. }) => Ok(DiskOpOutput::Read(read)),
@@ -284,6 +299,7 @@ impl Volume {
         match requester {
             Requester::Guest(tag) => {
                 self.last_request_failed = answer.is_err();
+                self.remote_latency.charge(latency, self.responder);
                 if let Err(failure) = answer {
                     tracing::warn!(volume = self.name, %failure, "a guest I/O request failed");
                     self.last_error = Some(failure.to_string());
@@ -320,10 +336,10 @@ impl Volume {
 
         // The guest's latency steers the rate of copying. Requests that wait for stable storage are left out: they are
         // slow on any disk that is being written.
-        let is_timed = matches!(requester, Requester::Guest(_))
+        let steers_copying = matches!(requester, Requester::Guest(_))
             && matches!(kind, MirrorGuestIoKind::Read | MirrorGuestIoKind::Modify { durable: false, .. });
-        let since = if is_timed { Some(Instant::now()) } else { None };
-        self.pending.insert(id, PendingGuestIo { requester, operation, read: Vec::new(), since });
+        let since = Instant::now();
+        self.pending.insert(id, PendingGuestIo { requester, operation, read: Vec::new(), since, steers_copying });
         GuestIoRequest { id, kind, range }
     }
 
@@ -452,8 +468,8 @@ impl Volume {
     /// The bytes that may be copied or compared for the time since the last tick.
     fn earn_credit(&mut self, now: Millis) -> u64 {
         // A slow request slows copying down even before it completes.
-        if let Some(oldest) = self.pending.values().find_map(|pending| pending.since) {
-            self.throttle.record_latency(oldest.elapsed());
+        if let Some(oldest) = self.pending.values().find(|pending| pending.steers_copying) {
+            self.throttle.record_latency(oldest.since.elapsed());
         }
         self.mirror.set_small_copy_window(self.throttle.wants_small_window(self.last_request));
         let credit = self.throttle.credit(now.saturating_sub(self.last_tick), self.last_request);

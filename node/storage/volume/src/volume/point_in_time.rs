@@ -1,4 +1,5 @@
-//! The content of a volume at one moment, for a backup, while the guest goes on writing (safety rules 31 and 32).
+//! The content of a volume at one moment, for a backup or a clone, while the guest goes on writing (safety rules 31
+//! and 32).
 //!
 //! A write to a chunk that the backup has not read waits at a [barrier](super::barrier) until a read of the old data is
 //! queued. That data goes to a local scratch file, so the guest never waits for the backup's destination.
@@ -98,7 +99,20 @@ impl VolumeHandle {
     /// Fixes the volume's present content. Every node must have level 7. `None`: the volume is no longer in use, is
     /// being handed over, or is being restored.
     pub async fn point_in_time(&self, request: PointInTimeRequest, scratch: ScratchFile) -> Option<PointInTime> {
-        let request = Box::new(request);
+        self.request_point_in_time(Some(Box::new(request)), scratch).await
+    }
+
+    /// Fixes all of the volume's present content, without affecting its changed block bitmaps. `None`: as above, or a
+    /// backup or another clone is reading the volume. A backup that begins later ends it.
+    pub async fn full_point_in_time(&self, scratch: ScratchFile) -> Option<PointInTime> {
+        self.request_point_in_time(None, scratch).await
+    }
+
+    async fn request_point_in_time(
+        &self,
+        request: Option<Box<PointInTimeRequest>>,
+        scratch: ScratchFile,
+    ) -> Option<PointInTime> {
         let (changed, barrier) = self.call(|reply| VolumeControlRequest::PointInTime { request, reply }).await??;
         let barrier = BarrierHandle::new(self.clone(), barrier);
         let saved = watch::Sender::default();
@@ -200,6 +214,16 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
 }
 
 impl Volume {
+    /// Closes all chunks to writes, unless that would take the barrier from somebody else.
+    pub(super) fn begin_full_point_in_time(&mut self) -> Option<(VolumeChunkSet, InstalledBarrier)> {
+        if self.is_closed_to_new_work() || self.is_restoring() || self.is_being_backed_up() {
+            return None;
+        }
+        let all = VolumeChunkSet::covering(&(0..self.size));
+        self.tick_soon();
+        Some((all.clone(), self.install_barrier(BarrierPurpose::Backup, all)))
+    }
+
     /// Starts a new bitmap, and closes the chunks that the backup will read to writes. Returns the changes since the
     /// base.
     pub(super) fn begin_point_in_time(

@@ -22,6 +22,7 @@ use tokio::sync::oneshot;
 
 use super::{
     Volume,
+    latency_split::Responder,
     start::{ConnectedReplica, InSyncSetChange, ReplicaConnector},
 };
 use crate::replica_client::{ReplicaClient, ReplicaReply, ReplicaRequest};
@@ -40,6 +41,8 @@ pub(super) struct ReplicaConnections {
     all: BTreeMap<ReplicaId, ReplicaConnection>,
     changes: FuturesUnordered<BoxFuture<'static, ()>>,
     last_tag: u64,
+    /// Buffer for the answers of one replica.
+    replies: Vec<ReplicaReply>,
     /// No sessions are opened: the guest is paused, and may continue elsewhere.
     pub(super) suspended: bool,
 }
@@ -76,7 +79,14 @@ impl ReplicaConnection {
 impl ReplicaConnections {
     pub(super) fn new(connector: Arc<dyn ReplicaConnector>, replicas: &BTreeSet<ReplicaId>) -> Self {
         let all = replicas.iter().map(|id| (*id, ReplicaConnection::default())).collect();
-        Self { connector, all, changes: FuturesUnordered::new(), last_tag: INTERNAL_TAGS, suspended: false }
+        Self {
+            connector,
+            all,
+            changes: FuturesUnordered::new(),
+            last_tag: INTERNAL_TAGS,
+            replies: Vec::new(),
+            suspended: false,
+        }
     }
 
     /// Adds a session that was open before the mirror began.
@@ -270,10 +280,24 @@ impl ReplicaConnections {
     }
 
     /// Collects the answers of replicas, and the sessions that broke.
-    fn poll_done(&mut self, cx: &mut Context<'_>, done: &mut Vec<ReplicaReply>, lost: &mut Vec<(ReplicaId, String)>) {
+    fn poll_done(
+        &mut self,
+        cx: &mut Context<'_>,
+        done: &mut Vec<(ReplicaReply, Responder)>,
+        lost: &mut Vec<(ReplicaId, String)>,
+    ) {
         for (id, peer) in &mut self.all {
             let Some(client) = &mut peer.client else { continue };
-            if let Poll::Ready(Err(broken)) = client.poll(cx, done) {
+            let polled = client.poll(cx, &mut self.replies);
+            for reply in self.replies.drain(..) {
+                let responder = if client.is_remote() {
+                    Responder::Remote { link_time: client.link_time(reply.tag) }
+                } else {
+                    Responder::Local
+                };
+                done.push((reply, responder));
+            }
+            if let Poll::Ready(Err(broken)) = polled {
                 peer.client = None;
                 peer.reachable = false;
                 peer.last_error = Some(broken.to_string());
@@ -315,9 +339,11 @@ impl Volume {
         self.peers.poll_done(cx, &mut done, &mut lost);
         let progress = !done.is_empty() || !lost.is_empty();
 
-        for reply in done.drain(..) {
+        for (reply, responder) in done.drain(..) {
             if reply.tag.0 < INTERNAL_TAGS {
+                self.responder = Some(responder);
                 self.on_reply(reply);
+                self.responder = None;
             } else {
                 self.on_probe_reply(&reply);
             }

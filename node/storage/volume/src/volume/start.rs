@@ -24,6 +24,7 @@ use tokio_stream::wrappers::WatchStream;
 use super::{
     IDLE_TICK_MS, TICK_MS, Volume,
     handle::{CONTROL_QUEUE_MAX, VolumeHandle, VolumeHandover, VolumeStatus},
+    latency_split::RemoteLatency,
     replica_connections::ReplicaConnections,
     resync_rate::ResyncThrottle,
     resync_slots::{ResyncSlots, ResyncTurn},
@@ -235,6 +236,8 @@ impl Volume {
             reads: BTreeMap::new(),
             copy_data: BTreeMap::new(),
             replies: Vec::new(),
+            responder: None,
+            remote_latency: RemoteLatency::default(),
             events: VecDeque::new(),
             done: Vec::new(),
             started_at: Instant::now(),

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use pollux_api::{
-    ApiError, ErrorCode, ErrorKind, ExportVolume, ImportExportJobView, ImportImage, ImportMachine, ImportVm,
+    ApiError, CloneVm, ErrorCode, ErrorKind, ExportVolume, ImportExportJobView, ImportImage, ImportMachine, ImportVm,
     ImportVolume, InstallVm, TransferKind, UserView,
 };
 use pollux_http::caller::{self, inherit_caller, run_as};
@@ -36,6 +36,7 @@ pub(crate) enum TransferRequest {
     VmFromIso(Box<InstallVm>),
     StreamedVm(Box<ImportMachine>),
     StreamedImage(ImportImage),
+    CloneVm(String, CloneVm),
 }
 
 /// The request of a [`NodeJob`]. Later versions must be able to read it.
@@ -69,7 +70,7 @@ impl TransferRequest {
             Self::Import(_, request) => request.streamed_bytes.is_some(),
             Self::VmFromImage(request) => request.image.streamed_bytes.is_some(),
             Self::StreamedVm(_) | Self::StreamedImage(_) => true,
-            Self::Export(..) | Self::VmFromIso(_) => false,
+            Self::Export(..) | Self::VmFromIso(_) | Self::CloneVm(..) => false,
         }
     }
 }
@@ -96,11 +97,13 @@ impl JobRecord {
             TransferRequest::StreamedImage(request) => {
                 (TransferKind::Import, &request.image.name, false, request.source.clone())
             }
+            TransferRequest::CloneVm(original, request) => (TransferKind::Clone, &request.to, true, original.clone()),
         };
         // The name of a streamed disk is any text of the client's. A path has been checked.
         let path = if self.request.is_streamed() { sanitize(&path) } else { path };
         ImportExportJobView {
             id: self.number,
+            node: None,
             user: self.user.as_ref().map(|user| user.name.clone()),
             kind,
             volume: volume.clone(),
@@ -118,6 +121,7 @@ impl JobRecord {
 
 fn title(view: &ImportExportJobView) -> String {
     match (&view.vm, view.kind) {
+        (_, TransferKind::Clone) => format!("the cloning of VM {} to {}", view.path, view.volume),
         (Some(vm), _) => format!("the creation of VM {vm} from {}", view.path),
         (None, TransferKind::Import) => format!("the import of volume {} from {}", view.volume, view.path),
         (None, TransferKind::Export) => format!("the export of volume {} to {}", view.volume, view.path),
@@ -151,6 +155,9 @@ impl TransferService {
             }
             TransferRequest::StreamedVm(request) => (Vec::new(), Box::pin(self.receive_vm(*request, job)).await),
             TransferRequest::StreamedImage(request) => (Vec::new(), Box::pin(self.receive_image(request, job)).await),
+            TransferRequest::CloneVm(name, request) => {
+                (Vec::new(), Box::pin(self.start_clone(&name, request, job)).await)
+            }
         };
         self.uploads.discard_on_error(paths, started).await
     }
@@ -291,6 +298,9 @@ impl TransferService {
             // The interrupted export may have left a `.partial` file, which would block the new one.
             if let TransferRequest::Export(_, ExportVolume { path, .. }) = record.request.clone() {
                 blocking(move || export_file::remove_partial(path.as_ref())).await?;
+            }
+            if let TransferRequest::CloneVm(original, _) = &record.request {
+                self.delete_clone_snapshot(original, record.started).await;
             }
             self.relaunch(id, &record.request, &reporter).await
         };

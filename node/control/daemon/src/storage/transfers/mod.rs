@@ -20,7 +20,7 @@ use pollux_wire::rpc_error_codes::error_chain;
 use tokio::sync::watch;
 
 pub(crate) use self::durable_job::TransferRequest;
-use crate::{jobs::TransferProgress, services::TransferService};
+use crate::{jobs::TransferProgress, name_lookup::find_node, peers::rpc::ask, services::TransferService};
 
 /// Interval between reports of progress, in milliseconds.
 const PROGRESS_INTERVAL_MS: u64 = 200;
@@ -40,6 +40,16 @@ impl TransferService {
             ApiError::new(ErrorCode::OperationNotFound, format!("this daemon has no transfer {id}"))
                 .hint("a restarted daemon forgets the transfers that have ended; see `pollux events`")
         })
+    }
+
+    /// The same on any node.
+    pub(crate) async fn node_transfer(&self, name: &str, id: &str) -> Result<ImportExportJobView, ApiError> {
+        let node = find_node(&self.cluster.applied(), name)?.id;
+        let Some(response) = self.peers.query(node, ask::Transfer(id.to_owned())).await else {
+            let error = ApiError::new(ErrorCode::NodeUnreachable, format!("the daemon of {name} does not respond"));
+            return Err(error.node(name).hint("its transfers start over when it is back; see `pollux events`"));
+        };
+        Ok(ImportExportJobView { node: Some(name.to_owned()), ..response? })
     }
 
     /// Streams a request's body to the running import `id`, and returns that import's state.

@@ -101,6 +101,7 @@ pub(super) const PRINTED: &[(&str, &str)] = &[
     ("pool list", "list of pool"),
     ("pool remove", "pool"),
     ("snapshot clone", "cloned"),
+    ("vm clone", "transfer"),
     ("snapshot create", "snapshot"),
     ("snapshot delete", "snapshot"),
     ("snapshot list", "list of snapshot"),

@@ -1,0 +1,198 @@
+//! Clones a VM in one step, on the node that writes its volumes.
+//!
+//! Where all replicas can share data, the new volumes come from a temporary snapshot, which takes a moment. Otherwise
+//! they are [copied](super::volume_copy).
+
+use std::collections::BTreeMap;
+
+use pollux_api::{ApiError, CloneVm, ErrorCode, ImportExportJobView, SnapshotRef};
+use pollux_http::Snapshots as _;
+use pollux_state::{
+    ClusterState, Command, UnixMs, VolumeCommand,
+    feature_level::VM_CLONES_SINCE,
+    id::VolumeId,
+    limits::INITIAL_REPLICAS_MAX,
+    validation::check_name,
+    vm::{DesiredVmState, DiskRole, Vm},
+    volume::Volume,
+};
+
+use super::{CreationJob, JobOutline, NewVolume, NewVolumeSource};
+use crate::{
+    api_errors::refusal_error,
+    job_boundary::contain_job,
+    name_list_format::derived_volume_name,
+    name_lookup::find_vm,
+    services::TransferService,
+    snapshots::{consistent_parts, resolve_target},
+    storage::{
+        find_pool_ids, transfers::durable_job::PendingJob, vm_creation_journal::VmCreationJournal,
+        volume_names::check_volume_name_length,
+    },
+    vms::clone_identity::has_never_booted,
+};
+
+/// A clone that the cluster would accept.
+struct ClonePlan {
+    original: Vm,
+    name: String,
+    /// Each with its original.
+    volumes: Vec<(VolumeId, NewVolume)>,
+    can_share_data: bool,
+    repeats_cloud_init: bool,
+}
+
+/// The temporary snapshot of the job that began at `started`, which its next attempt can find.
+fn temporary_snapshot(vm: &str, started: UnixMs) -> SnapshotRef {
+    SnapshotRef { vm: Some(vm.to_owned()), volume: None, name: format!("clone-{started}") }
+}
+
+/// ISOs do not change, and are not part of the system.
+fn volumes_to_clone<'a>(state: &'a ClusterState, vm: &Vm) -> Vec<&'a Volume> {
+    let own = vm.spec.disks.iter().filter(|disk| !matches!(disk.role, DiskRole::Iso(_)));
+    own.filter_map(|disk| state.volumes.get(&disk.volume)).collect()
+}
+
+fn new_volume(state: &ClusterState, vm: &Vm, original: &Volume, request: &CloneVm) -> Result<NewVolume, ApiError> {
+    let name = derived_volume_name(&original.name, &vm.spec.name, &request.to);
+    check_volume_name_length(&request.to, &name)?;
+    let pools = if request.pools.is_empty() {
+        let in_sync = original.in_sync.iter().filter_map(|id| original.replicas.get(id));
+        in_sync.map(|replica| replica.pool).take(INITIAL_REPLICAS_MAX).collect()
+    } else {
+        find_pool_ids(state, &request.pools)?
+    };
+    // The guest's fstab may name its disks by their serial numbers.
+    let serial = Some(original.serial());
+    Ok(NewVolume { serial, ..NewVolume::new(name, original.size, pools, NewVolumeSource::Blank) })
+}
+
+impl TransferService {
+    /// Hands the request to the VM's host. Any host can clone a stopped VM, but its own has a local replica.
+    pub(crate) async fn request_clone(&self, name: &str, request: CloneVm) -> Result<ImportExportJobView, ApiError> {
+        let state = self.cluster.current_state().await;
+        if state.level < VM_CLONES_SINCE {
+            let message = "some nodes run an older version that cannot clone a VM";
+            return Err(ApiError::new(ErrorCode::UpgradeRequired, message)
+                .hint("upgrade them first: `pollux cluster status` names them"));
+        }
+
+        let vm = find_vm(&state, name)?;
+        let is_home_lost = vm.phase.owner().is_none() && self.cluster.down_nodes().await.contains(&vm.home);
+        let node = if is_home_lost { self.cluster.identity.node() } else { vm.location() };
+        let job = self.peers.clone_vm(node, name, request).await?;
+        Ok(ImportExportJobView { node: Some(self.cluster.name_of(node)), ..job })
+    }
+
+    /// Validates a clone, and starts it as a background job of this node.
+    pub(crate) async fn start_clone(
+        &self,
+        name: &str,
+        request: CloneVm,
+        job: PendingJob,
+    ) -> Result<ImportExportJobView, ApiError> {
+        self.cluster.reject_on_witness("clone a VM")?;
+        let plan = Box::new(self.plan_clone(name, request).await?);
+        let outline = JobOutline::of_bytes(plan.volumes.iter().map(|(_, volume)| volume.size).sum());
+        self.launch_creation(job, outline, move |service, job| async move {
+            let mut journal = service.creation.journal(&plan.name);
+            let result = contain_job(Box::pin(service.create_clone(&plan, &job, &mut journal))).await;
+            journal.close(&service.cluster, result).await
+        })
+        .await
+    }
+
+    async fn plan_clone(&self, name: &str, request: CloneVm) -> Result<ClonePlan, ApiError> {
+        let state = self.cluster.current_state().await;
+        let vm = find_vm(&state, name)?;
+        check_name("name", &request.to).map_err(|refusal| refusal_error(&refusal))?;
+        self.snapshots.check_vm_clonable(&state, vm, &request.to)?;
+        let originals = volumes_to_clone(&state, vm);
+        let volumes = originals.iter().map(|original| new_volume(&state, vm, original, &request));
+        let volumes = volumes.collect::<Result<Vec<_>, _>>()?;
+
+        // A refusal of the VM, such as a quota's, must not come after hours of copying.
+        let with_volumes = Box::pin(self.creation.plan_volumes(&state, &volumes)).await?;
+        let planned_id = |volume: &NewVolume| Some(with_volumes.volume_named(&volume.name)?.id);
+        let ids = originals.iter().zip(&volumes).filter_map(|(old, new)| Some((old.id, planned_id(new)?))).collect();
+        let spec = self.snapshots.clone_spec(vm, &request.to, &ids);
+        let create = Command::CreateVm { spec, home: vm.home, desired: DesiredVmState::Stopped { force: false } };
+        self.cluster.dry_run(&with_volumes, [&create])?;
+
+        Ok(ClonePlan {
+            original: vm.clone(),
+            can_share_data: request.pools.is_empty() && self.can_share_data(&state, &originals).await,
+            repeats_cloud_init: request.with_cloud_init || has_never_booted(&vm.phase, &originals),
+            volumes: originals.iter().map(|original| original.id).zip(volumes).collect(),
+            name: request.to,
+        })
+    }
+
+    /// True if every replica can be cloned within its pool. If only some can, the clone would lack redundancy.
+    async fn can_share_data(&self, state: &ClusterState, volumes: &[&Volume]) -> bool {
+        let Ok(pools) = self.snapshots.reflink_pools(state, volumes).await else { return false };
+        let mut replicas =
+            volumes.iter().flat_map(|volume| volume.in_sync.iter().filter_map(|id| volume.replicas.get(id)));
+        !volumes.is_empty() && replicas.all(|replica| pools.contains(&replica.pool))
+    }
+
+    async fn create_clone(
+        &self,
+        plan: &ClonePlan,
+        job: &CreationJob,
+        journal: &mut VmCreationJournal,
+    ) -> Result<(), ApiError> {
+        let created = if plan.can_share_data {
+            let snapshot = temporary_snapshot(&plan.original.spec.name, job.started());
+            let created = contain_job(self.clone_from_snapshot(plan, &snapshot, journal)).await;
+            self.delete_clone_snapshot(&plan.original.spec.name, job.started()).await;
+            created?
+        } else {
+            Box::pin(self.creation.copy_volumes(&plan.original, &plan.volumes, job, journal)).await?
+        };
+
+        job.set_phase("creating");
+        let ids: BTreeMap<_, _> = plan.volumes.iter().map(|(original, _)| *original).zip(created).collect();
+        let spec = self.snapshots.clone_spec(&plan.original, &plan.name, &ids);
+        self.snapshots.create_cloned_vm(&plan.original, spec, plan.repeats_cloud_init).await.map(drop)
+    }
+
+    /// Returns the new volumes, in the order of the plan.
+    async fn clone_from_snapshot(
+        &self,
+        plan: &ClonePlan,
+        snapshot: &SnapshotRef,
+        journal: &mut VmCreationJournal,
+    ) -> Result<Vec<VolumeId>, ApiError> {
+        self.snapshots.take_snapshot(snapshot.clone()).await?;
+        let state = self.cluster.applied();
+        let (_, originals) = resolve_target(&state, snapshot)?;
+        if !originals.iter().map(|volume| volume.id).eq(plan.volumes.iter().map(|(original, _)| *original)) {
+            let message = format!("the volumes of VM {} have changed meanwhile", plan.original.spec.name);
+            return Err(ApiError::new(ErrorCode::ConcurrentModification, message).hint("try again"));
+        }
+
+        let mut created = Vec::new();
+        for (part, (_, volume)) in consistent_parts(&state, snapshot, &originals)?.into_iter().zip(&plan.volumes) {
+            let sources = part.replicas.keys().copied().collect();
+            let clone = VolumeCommand::CloneVolume { volume: part.id, name: volume.name.clone(), sources };
+            let id = self.volumes.new_volume(clone.into(), journal).await?;
+            if let Some(set_serial) = volume.set_serial(id) {
+                self.cluster.propose(set_serial).await?;
+            }
+            created.push(id);
+        }
+        self.creation.wait_for_clones(&created).await?;
+        Ok(created)
+    }
+
+    /// Deletes the temporary snapshot of the clone that began at `started`, if it has one.
+    pub(crate) async fn delete_clone_snapshot(&self, vm: &str, started: UnixMs) {
+        let snapshot = temporary_snapshot(vm, started);
+        if let Err(error) = self.snapshots.delete_snapshot(snapshot.clone()).await
+            && error.code != ErrorCode::SnapshotNotFound
+        {
+            tracing::warn!(vm, snapshot = snapshot.name, %error, "cannot delete the temporary snapshot of a clone");
+        }
+    }
+}
