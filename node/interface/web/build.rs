@@ -13,7 +13,7 @@ use std::{
 const MANIFESTS: [&str; 2] = ["package.json", "package-lock.json"];
 const NODE_MODULES_VAR: &str = "POLLUX_NODE_MODULES";
 /// The files and directories that browsers get, unchanged.
-const SERVED: [&str; 10] = [
+const SERVED: [&str; 13] = [
     "@novnc/novnc/core",
     "@novnc/novnc/vendor",
     "@novnc/novnc/AUTHORS",
@@ -24,6 +24,9 @@ const SERVED: [&str; 10] = [
     "@xterm/xterm/LICENSE",
     "idiomorph/dist/idiomorph.esm.js",
     "idiomorph/LICENSE",
+    "uplot/dist/uPlot.esm.js",
+    "uplot/dist/uPlot.min.css",
+    "uplot/LICENSE",
 ];
 
 fn main() {

@@ -75,3 +75,5 @@ mod vm_stop;
 mod volume_resize;
 mod volume_verify;
 mod web_ui;
+mod web_ui_commands;
+mod web_ui_week;

@@ -16,15 +16,15 @@ const LIT_PIXELS: &str = "((canvas) => canvas.getContext('2d')\
                    (document.querySelector('.glass canvas'))";
 
 /// An ISO image on the user's machine.
-fn iso(cluster: &TestCluster, name: &str) -> String {
+pub(crate) fn iso(cluster: &TestCluster, name: &str) -> String {
     let path = cluster.dir("n1").join(format!("{name}.iso"));
     guest_image::grub_iso(&path, name);
     path.display().to_string()
 }
 
-/// Opens, fills in and submits a dialog. Returns the command it shows, after checking that the CLI accepts it.
+/// Opens, fills in and submits a dialog. Returns the command it shows, which [`crate::web_ui_commands`] checks.
 #[track_caller]
-fn submit_dialog(cluster: &TestCluster, browser: &WebDriverBrowser, button: &str, fields: &[(&str, &str)]) -> String {
+pub(crate) fn submit_dialog(browser: &WebDriverBrowser, button: &str, fields: &[(&str, &str)]) -> String {
     if button.starts_with('/') {
         browser.click(button)
     } else {
@@ -34,18 +34,16 @@ fn submit_dialog(cluster: &TestCluster, browser: &WebDriverBrowser, button: &str
     fields.iter().for_each(|(label, value)| browser.fill(label, value));
     let command = browser.eval("document.querySelector('.command code').textContent");
     let command = command.as_str().expect("it is text");
-    let parsed = cluster.host("n1").exec(&["sh", "-c", &format!("{command} --help")]).expect("a shell starts");
-    assert_eq!(parsed.code, Some(exit::OK), "{command}: {}", parsed.stderr);
     browser.click("//button[not(@type)]");
     browser.wait_for("!document.querySelector('dialog')");
     command.to_owned()
 }
 
 /// Creates VM `web`, leaving the browser on its page.
-fn create_vm(cluster: &TestCluster, browser: &WebDriverBrowser) -> String {
+pub(crate) fn create_vm(cluster: &TestCluster, browser: &WebDriverBrowser) -> String {
     let iso = iso(cluster, "First Disc");
     let fields = [("Name", "web"), ("Image", &iso), ("vCPUs", "1"), ("Memory", "0.0625"), ("Disk", "0.0078125")];
-    let command = submit_dialog(cluster, browser, "New VM", &fields);
+    let command = submit_dialog(browser, "New VM", &fields);
     cluster.wait_console_output("n1", "web", "grub> ");
     command
 }
@@ -92,13 +90,13 @@ fn browser_screen_survives_migration_and_failover() {
     let _ = browser.eval("(window.canvas = document.querySelector('.glass canvas'), null)");
     browser.type_with(&["ctrl", "alt"], "g");
     browser.wait_for_text("press Enter on it");
-    assert_eq!(submit_dialog(&cluster, &browser, "Migrate", &[("To", "n1")]), "pollux vm migrate web --to n1");
+    assert_eq!(submit_dialog(&browser, "Migrate", &[("To", "n1")]), "pollux vm migrate web --to n1");
     browser.click("//canvas");
     check_echo(&cluster, &browser, "moving");
     browser.wait_for_text("on n1");
     check_echo(&cluster, &browser, "moved");
 
-    submit_dialog(&cluster, &browser, "Protect", &[("If its host dies", "Lockstep")]);
+    submit_dialog(&browser, "Protect", &[("If its host dies", "Lockstep")]);
     browser.wait_for_text("lockstep with n2");
     cluster.kill("n1");
     browser.wait_for_text("on n2");
@@ -121,7 +119,7 @@ fn browser_screen_survives_migration_and_failover() {
     browser.wait_for_text("No quorum: nothing can be changed.");
     browser.wait_for_text("old: n3 has no contact with a majority");
     let disabled = browser.eval("[...document.querySelectorAll('.action > button')].map((button) => button.disabled)");
-    assert_eq!(disabled, json!([true, true]));
+    assert_eq!(disabled, json!([true, true, true]));
     cluster.kill("n3");
     browser.wait_for_text("No news from n3");
 }
@@ -138,12 +136,12 @@ fn pool_dir(cluster: &TestCluster, node: &str) -> String {
 
 #[test]
 #[ignore = "slow: deploy/test --all"]
-fn vm_buttons_match_their_commands() {
+fn buttons_change_a_running_vm() {
     let cluster = TestCluster::start(3);
     cluster.add_pools();
     let browser = cluster.browser();
     browser.sign_in();
-    let submit = |button: &str, fields: &[(&str, &str)]| submit_dialog(&cluster, &browser, button, fields);
+    let submit = |button: &str, fields: &[(&str, &str)]| submit_dialog(&browser, button, fields);
     let vm_has = |pointer: &str, value: Value| {
         wait_for(pointer, SETTLE, || {
             let vm: Value = cluster.run("n1", "vm show web").try_json()?;
@@ -187,11 +185,11 @@ fn a_vm_is_rolled_back_cloned_and_deleted_by_its_buttons() {
     let _pool = cluster.reflink_pool("n1");
     let browser = cluster.browser();
     browser.sign_in();
-    let submit = |button: &str, fields: &[(&str, &str)]| submit_dialog(&cluster, &browser, button, fields);
+    let submit = |button: &str, fields: &[(&str, &str)]| submit_dialog(&browser, button, fields);
     create_vm(&cluster, &browser);
 
     submit("Take snapshot", &[("Name", "before")]);
-    submit("Clone", &[("Name", "twin")]);
+    submit("//tr[@id='snapshot-before']//button[.='Clone']", &[("Name", "twin")]);
     submit("Stop", &[("Cut the power", "yes")]);
     browser.wait_for_text("stopped");
     assert_eq!(submit("Roll back", &[("Type web", "web")]), "pollux snapshot rollback web before");
@@ -225,12 +223,13 @@ fn search_finds_vms_and_events_beyond_the_first_page() {
     let browser = cluster.browser();
     browser.sign_in();
     let search = |text: &str| {
-        browser.click("//input[@type='search']");
+        browser.click("//input[@id='search-text']");
         browser.type_text(text);
     };
     let wait_for_rows =
         |count: usize| browser.wait_for(&format!("document.querySelectorAll('#vms tbody tr').length == {count}"));
 
+    browser.click("//a[.='All 201 VMs']");
     browser.wait_for_text("1 to 200 of 201");
     browser.click("//a[.='Next']");
     wait_for_rows(1);
@@ -256,7 +255,7 @@ fn buttons_create_windows_vm_and_manage_host() {
     cluster.add_pools();
     let browser = cluster.browser();
     browser.sign_in();
-    let submit = |button: &str, fields: &[(&str, &str)]| submit_dialog(&cluster, &browser, button, fields);
+    let submit = |button: &str, fields: &[(&str, &str)]| submit_dialog(&browser, button, fields);
 
     browser.press("New VM");
     browser.fill("System", "Windows");
@@ -275,7 +274,7 @@ fn buttons_create_windows_vm_and_manage_host() {
         .for_each(|text| browser.wait_for_text(text));
     submit("Stop", &[("Cut the power", "yes")]);
     browser.wait_for_text("stopped");
-    assert_eq!(submit("Add", &[("VLAN", "20")]), "pollux vm nic add win br0,vlan=20");
+    assert_eq!(submit("Add", &[("VLAN", "20")]), "pollux vm nic add win br0,vlan=20,model=virtio");
     browser.wait_for_text("on br0 in VLAN 20");
 
     browser.open("/hosts/n1");
@@ -320,7 +319,7 @@ fn pages_help_while_a_host_is_down() {
     browser.wait_for("window.isRenewed && document.querySelector('details').open");
 
     browser.open("/vms/web");
-    assert_eq!(submit_dialog(&cluster, &browser, "Start", &[]), "pollux vm start web --any-node");
+    assert_eq!(submit_dialog(&browser, "Start", &[]), "pollux vm start web --any-node");
     browser.wait_for("/on n[23]/.test(document.getElementById('place').innerText)");
 
     browser.click("//a[.='All events']");

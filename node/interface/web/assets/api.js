@@ -10,8 +10,8 @@ export class Failure extends Error {
 
 /** Longer than the daemon's own response timeout. */
 export const RESPONSE_TIMEOUT_MS = 20_000;
-/** The same for requests that clone volumes. */
-const CLONE_TIMEOUT_MS = 600_000;
+/** The same for requests that clone volumes, or use a repository. */
+export const SLOW_TIMEOUT_MS = 600_000;
 
 function parseResponse(status, text) {
   let body = {};
@@ -33,7 +33,7 @@ function parseResponse(status, text) {
 /** Sends `request`, such as "POST /v1/vms/web/stop", and returns the response. */
 export async function call(request, body, headers = {}) {
   const [method, path] = request.split(" ");
-  const limit = /^\/v1\/(snapshots|images|vm-actions)/.test(path) ? CLONE_TIMEOUT_MS : RESPONSE_TIMEOUT_MS;
+  const limit = /^\/v1\/(snapshots|images|vm-actions|repositories)/.test(path) ? SLOW_TIMEOUT_MS : RESPONSE_TIMEOUT_MS;
   const options = { method, headers, signal: AbortSignal.timeout(limit) };
   if (method === "POST") {
     options.body = JSON.stringify(body ?? {});

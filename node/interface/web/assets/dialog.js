@@ -1,43 +1,41 @@
 // The dialog of an action. It is a copy outside the part of the page that is refreshed, so it never changes while in use.
 
 import { Failure, call, pause } from "./api.js";
-import { propose, read } from "./form.js";
-import { fromImage, insert, newVm } from "./images.js";
+import { checkRepository, restore, saveJob, saveRepository, showRecoveryKey } from "./backups.js";
+import { fillPath, prepare, propose, read } from "./form.js";
+import { addImage, fromImage, importVolume, insert, newVm } from "./images.js";
+import { job } from "./jobs.js";
 import { refresh } from "./live.js";
-import { element, stickyFailure, notice, prose, showFailure } from "./notice.js";
-import { bulk, selectedVms } from "./selection.js";
+import { copyOnClick, element, stickyFailure, notice, prose, secret, showFailure } from "./notice.js";
+import { reloadParts } from "./parts.js";
+import { bulk, forEachVm, selectedVms } from "./selection.js";
 import { focusScreen, screen } from "./stage.js";
 
 const POLL_MS = 300;
 const sendRequest = ({ request, body }) => call(request, body);
 /** A flow that returns an element leaves the dialog open, to show it. */
 const FLOWS = {
-  newVm,
-  fromImage,
-  bulk,
   addDisk,
-  showKey,
+  addImage,
+  bulk,
+  checkRepository,
+  forEachVm,
+  fromImage,
+  importVolume,
   insert,
+  job,
+  newVm,
+  restore,
+  saveJob,
+  saveRepository,
+  showKey,
+  showRecoveryKey,
   ctrlAltDel: () => screen().ctrlAltDel(),
   type: ({ body: { text = "", enter } }) => screen().type(enter ? `${text}\n` : text),
-  leave: (submission) => sendRequest(submission).then(() => location.assign("/")),
 };
 
-/** Makes a button copy the text of an element, or select it if the browser refuses. */
-function copyOnClick(button, source) {
-  button.onclick = () =>
-    navigator.clipboard.writeText(source.textContent).then(
-      () => (button.textContent = "Copied"),
-      () => getSelection().selectAllChildren(source),
-    );
-}
-
 async function showKey(submission) {
-  const key = element("code", (await sendRequest(submission)).key);
-  const button = element("button", "Copy key");
-  button.type = "button";
-  copyOnClick(button, key);
-  return element("p", "The key, which is not shown again: ", key, " ", button);
+  return element("p", "The key, which is not shown again: ", ...secret((await sendRequest(submission)).key));
 }
 
 async function addDisk({ request, body: { vm, ...volume } }, onProgress) {
@@ -82,7 +80,8 @@ export function open(button) {
     ".failure",
     "button:not([type])",
   ].map((part) => form.querySelector(part));
-  if (form.dataset.flow === "bulk")
+  prepare(form);
+  if (button.closest("#selection"))
     form.dataset.body = JSON.stringify({ ...JSON.parse(form.dataset.body), vms: selectedVms() });
   const [dialog, closed] = [element("dialog", form), new AbortController()];
   dialog.ariaLabel = form.querySelector("h2").textContent;
@@ -119,16 +118,20 @@ export function open(button) {
   form.addEventListener("submit", async (event) => {
     event.preventDefault();
     const submission = read(form);
+    if ("onlyChanges" in form.dataset && Object.keys(submission.body).length === 0) return dialog.close();
     fields.disabled = submit.disabled = true;
     failure.replaceChildren();
     // Esc must not cancel a long upload; the button does.
     dialog.addEventListener("cancel", prevent);
     try {
       const result = await (FLOWS[form.dataset.flow] ?? sendRequest)(submission, onProgress, closed.signal);
+      const { nextPage } = form.dataset;
+      // Somebody who has closed the dialog of a long job is doing something else by now.
+      if (nextPage && dialog.open) location.assign(fillPath(nextPage, (name) => submission.body[name]));
       if (result instanceof Element) {
         outlook.replaceChildren(result);
         // The command has run, and its Copy button would be taken for that of the result.
-        form.querySelector(".command").remove();
+        for (const done of [form.querySelector(".command"), fields, submit]) done.remove();
       } else dialog.close();
       // The firmware waits two seconds for Esc.
       if (/\/(start|restart|screen)$/.test(submission.request)) focusScreen();
@@ -144,6 +147,7 @@ export function open(button) {
     }
     dialog.removeEventListener("cancel", prevent);
     refresh();
+    reloadParts();
   });
   if (form.dataset.flow === "move") {
     form.addEventListener("change", () => forecast(form, outlook));
@@ -153,5 +157,5 @@ export function open(button) {
   showCommand();
   document.body.append(dialog);
   dialog.showModal();
-  (form.querySelector("select, textarea, input:not([type=checkbox])") ?? submit).focus();
+  (form.querySelector("select, textarea, input:not([type=checkbox], [type=hidden])") ?? submit).focus();
 }

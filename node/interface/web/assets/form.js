@@ -1,6 +1,7 @@
-// A dialog's form as a request and as a command. `src/action_dialog.rs` writes the attributes that are read here.
+// A dialog's form as a request and as a command. `src/form_field.rs` writes the attributes that are read here.
 
-const EMPTY_LIST_FLAGS = { " --tag ": " --all-vms", " --net ": " --all-networks" };
+/** The part of a field that adds nothing. */
+const NOTHING = ["", {}];
 
 /** Quotes a word for the shell. */
 function quoted(word) {
@@ -9,7 +10,8 @@ function quoted(word) {
 
 function merge(into, from) {
   for (const [name, value] of Object.entries(from)) {
-    if (value instanceof Object && name in into) merge(into[name], value);
+    if (name.endsWith("[]")) into[name.slice(0, -2)] = [...(into[name.slice(0, -2)] ?? []), value];
+    else if (value instanceof Object && name in into) merge(into[name], value);
     else into[name] = value;
   }
 }
@@ -23,36 +25,69 @@ export function isInstaller(file) {
   return /\.iso$/i.test(file.name);
 }
 
-/** The part of one field: its words, and its piece of the body. */
-function part(field) {
-  const { flag, typedMib, unitsPerMib, preset, words } = field.dataset;
-  const with_ = (text, value) => [text, field.name ? nest(field.name, value) : {}];
-  if (preset !== undefined) {
-    const chosen = field.selectedOptions[0].dataset;
-    return [chosen.flag, JSON.parse(chosen.body)];
-  }
-  // Emptying a list or a text is a change, too.
-  if (words !== undefined && (field.value || field.defaultValue)) {
-    const all = field.value.split(/\s+|,(?!vlan=|\d+\b)/).filter(Boolean);
-    return with_(all.map((word) => flag + quoted(word)).join("") || (EMPTY_LIST_FLAGS[flag] ?? ""), all);
-  }
-  if (field.type === "textarea")
-    return field.value === field.defaultValue ? ["", {}] : with_(flag + quoted(field.value), field.value);
-  if (flag === undefined || field.value === "" || (field.type === "checkbox" && !field.checked)) return ["", {}];
-  if (field.type === "checkbox") return with_(flag, true);
+function isUnchanged(field) {
+  if (field.type === "select-one") return field.selectedIndex === 0;
+  if (field.type === "checkbox") return !field.checked;
+  return field.type !== "hidden" && field.value === field.defaultValue;
+}
+
+/** The words and the value of a field that has had a value, and is now empty. */
+function emptied(field) {
+  const { flag, kind, ifEmptied } = field.dataset;
+  if (ifEmptied === "") return [""];
+  if (kind === "words") return [ifEmptied ?? "", []];
+  return kind === "limit" ? [ifEmptied ?? `${flag}none`, 0] : [`${flag}''`, ""];
+}
+
+/** The words and the value of a field that is not empty. */
+function filled(field) {
+  const { flag, kind, typedMib, unitsPerMib, scale, unit } = field.dataset;
+  if (field.type === "checkbox") return field.checked ? [flag, true] : [""];
   if (field.type === "file") {
     const [file] = field.files;
-    return [
-      (isInstaller(file) ? flag : flag.replace("--iso", "--screen --no-cloud-init --image")) + quoted(file.name),
-      {},
-    ];
+    return [(isInstaller(file) ? flag : flag.replace("--iso", "--screen --no-cloud-init --image")) + quoted(file.name)];
   }
   if (typedMib) {
     // Sizes are whole numbers of MiB.
     const mib = Math.round(field.valueAsNumber * typedMib);
-    return with_(flag + (mib % 1024 ? `${mib}M` : `${mib / 1024}G`), mib * unitsPerMib);
+    return [flag + (mib % 1024 ? `${mib}M` : `${mib / 1024}G`), mib * unitsPerMib];
   }
-  return with_(flag + quoted(field.value), field.type === "number" ? field.valueAsNumber : field.value);
+  if (kind === "limit") return [flag + field.valueAsNumber + unit, Math.round(field.valueAsNumber * scale)];
+  if (field.type === "number") return [flag + field.valueAsNumber, field.valueAsNumber];
+  if (field.type === "textarea") return [flag + quoted(field.value), field.value];
+
+  // Pasted text often has a space at its end.
+  const text = field.value.trim();
+  if (kind === "secret") return [flag, text];
+  if (kind !== "words") return [flag + quoted(text), text];
+  const words = text.split(/\s+|,(?!vlan=|\d+\b)/).filter(Boolean);
+  return [words.map((word) => flag + quoted(word)).join(""), words];
+}
+
+/** The part of one field: its words, and its piece of the body. */
+function part(field) {
+  if ("onlyChanges" in field.form.dataset && isUnchanged(field)) return NOTHING;
+  if ("preset" in field.dataset) {
+    const chosen = field.selectedOptions[0].dataset;
+    return [chosen.flag, JSON.parse(chosen.body)];
+  }
+  if (field.dataset.flag === undefined) return NOTHING;
+  if (field.type === "hidden") return [field.dataset.flag, {}];
+  const isEmpty = field.value.trim() === "" || (field.dataset.kind === "limit" && field.valueAsNumber === 0);
+  if (isEmpty && !field.defaultValue) return NOTHING;
+  const [words, value] = isEmpty ? emptied(field) : filled(field);
+  return [words, field.name && value !== undefined ? nest(field.name, value) : {}];
+}
+
+/** Replaces each `{name}` by what `value` returns for it. */
+export function fillPath(template, value) {
+  return template.replace(/\{(\w+)\}/g, (_, name) => encodeURIComponent(value(name)));
+}
+
+/** Gives a new dialog the values that only the browser knows. */
+export function prepare(form) {
+  for (const field of form.querySelectorAll("[data-kind=zone]"))
+    field.value ||= Intl.DateTimeFormat().resolvedOptions().timeZone;
 }
 
 /** Handles a changed field: a preset may propose values for other fields, unless the user has edited them. */
@@ -76,5 +111,12 @@ export function read(form) {
   }
   if (body.vms) command = `for vm in ${body.vms.join(" ")}; do ${command}; done`;
   const files = [...form.querySelectorAll("[type=file]")].map((field) => field.files[0]);
-  return { request: form.dataset.request, command, body, files };
+  const take = (name) => {
+    const value = body[name];
+    delete body[name];
+    return value;
+  };
+  // A request for several VMs is filled in for each.
+  const request = body.vms ? form.dataset.request : fillPath(form.dataset.request, take);
+  return { request, command, body, files };
 }

@@ -1,45 +1,18 @@
 // The actions that take a file: it is uploaded, imported, and only then used.
 
-import { Failure, call, pause, upload } from "./api.js";
+import { Failure, call, upload } from "./api.js";
 import { isInstaller } from "./form.js";
+import { follow } from "./jobs.js";
 
-const POLL_MS = 300;
-const RETRY_MS = 2_000;
-const ATTEMPTS_MAX = 5;
 const DRIVES = 2;
 /** The page of a new VM starts it once the screen is there: an installer may wait only seconds for a key. */
 export const TO_START = "pollux-start";
-
-/** Polls an import's progress. A failed poll does not mean that the import failed. */
-async function poll({ id }) {
-  for (let left = ATTEMPTS_MAX; ; left--) {
-    try {
-      return await call(`GET /v1/transfers/${id}`);
-    } catch ({ message }) {
-      if (left === 1)
-        throw new Failure(`${message}; the import may still be running`, "see `pollux volume list`", "unknown");
-    }
-    await pause(RETRY_MS);
-  }
-}
-
-async function follow(transfer, onProgress) {
-  while (transfer.phase !== "ended") {
-    onProgress(
-      `Importing: ${transfer.phase}. It continues if you close this.`,
-      transfer.read_bytes / transfer.total_bytes,
-    );
-    await pause(POLL_MS);
-    transfer = await poll(transfer);
-  }
-  if (transfer.error) throw new Failure(transfer.error.message, transfer.error.todo, transfer.error.kind);
-}
 
 /** The volumes imported from files, for another attempt after a refusal. */
 const imported = new WeakMap();
 
 export async function newVm(
-  { request, body: { vm, volume, disk_bytes, pool, second_pool }, files: [image, drivers] },
+  { request, body: { vm, volume, disk_bytes, pools }, files: [image, drivers] },
   onProgress,
   signal,
 ) {
@@ -50,7 +23,6 @@ export async function newVm(
   }
   if (vm.nics && !vm.nics[0].bridge) throw new Failure("A VLAN needs a network", "choose one, or clear the VLAN");
   vm = { ...vm, start: false, screen: true };
-  const pools = [pool, second_pool].filter(Boolean);
   // The upload takes long, so the daemon validates the VM first.
   await call("POST /v1/vm-plans", { vm, new_disk: true });
   const discs = [];
@@ -69,7 +41,7 @@ export async function newVm(
   location.assign(`/vms/${vm.name}`);
 }
 
-export async function fromImage({ body: { image, expects_cloud_init, pool, second_pool, ...request } }, onProgress) {
+export async function fromImage({ body: { image, expects_cloud_init, ...request } }, onProgress) {
   if (request.vm.nics && !request.vm.nics[0].bridge)
     throw new Failure("A VLAN needs a network", "choose one, or clear the VLAN");
   onProgress("Creating the VM. The first one in a pool takes a copy of the image there.");
@@ -77,9 +49,36 @@ export async function fromImage({ body: { image, expects_cloud_init, pool, secon
     cloud_init: expects_cloud_init ? {} : undefined,
     ...request,
     vm: { ...request.vm, start: true },
-    pools: [pool, second_pool].filter(Boolean),
   });
   location.assign(`/vms/${request.vm.name}`);
+}
+
+/** The upload takes long, so a name that is taken is refused first. `kind` is `images` or `volumes`. */
+async function checkUpload(file, kind, name) {
+  if (!file) throw new Failure("No file is chosen", "choose one");
+  if ((await call(`GET /v1/${kind}`)).some((other) => other.name === name))
+    throw new Failure(`The name ${name} is taken`, "choose another");
+}
+
+async function importFile(file, volume, pools, onProgress, signal) {
+  const path = await upload(file, onProgress, signal);
+  const source = { path, pools: pools ?? [], format: isInstaller(file) ? "iso" : undefined };
+  await follow(await call(`POST /v1/volumes/${volume}/import`, source), onProgress);
+}
+
+export async function importVolume({ request, body: { pools }, files: [file] }, onProgress, signal) {
+  const volume = request.split("/").at(-2);
+  await checkUpload(file, "volumes", volume);
+  await importFile(file, volume, pools, onProgress, signal);
+}
+
+export async function addImage({ request, body: { pools, ...image }, files: [file] }, onProgress, signal) {
+  await checkUpload(file, "images", image.name);
+  const volume = isoVolumeName(image, await call("GET /v1/volumes"));
+  await importFile(file, volume, pools, onProgress, signal);
+  await call(request, { ...image, volume, iso: isInstaller(file) }).catch((failure) => {
+    throw new Failure(`${failure.message}. The file stays in volume ${volume}`, failure.todo, failure.kind);
+  });
 }
 
 /** As `pollux_api::iso_volume_name`. */
@@ -115,8 +114,7 @@ export async function insert({ request, body: { volume, image }, files: [file] }
     if (image) {
       volume = (await call(`POST /v1/images/${image}/volumes`, { name, pools })).name;
     } else {
-      const source = { path: await upload(file, onProgress, signal), format: "iso", pools };
-      await follow(await call(`POST /v1/volumes/${name}/import`, source), onProgress);
+      await importFile(file, name, pools, onProgress, signal);
       imported.set(file, name);
     }
   }

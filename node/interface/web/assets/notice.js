@@ -15,6 +15,23 @@ export function prose(text) {
   return text.split("`").map((piece, at) => (at % 2 ? element("code", piece) : piece));
 }
 
+/** Makes a button copy the text of an element, or select it if the browser refuses. */
+export function copyOnClick(button, source) {
+  button.onclick = () =>
+    navigator.clipboard.writeText(source.textContent).then(
+      () => (button.textContent = "Copied"),
+      () => getSelection().selectAllChildren(source),
+    );
+}
+
+/** A key, with the button that copies it. */
+export function secret(text) {
+  const [key, button] = [element("code", text), element("button", "Copy key")];
+  button.type = "button";
+  copyOnClick(button, key);
+  return [key, " ", button];
+}
+
 export function showFailure(container, { message, todo }) {
   container.replaceChildren(
     element("strong", ...prose(message)),

@@ -5,12 +5,11 @@ use maud::{Markup, html};
 use pollux_api::UserRole;
 use serde_json::{Value, json};
 
-use crate::{cluster_view_model::PageRenderContext, widgets::prose};
-
-/// The name rule for VMs, volumes, pools and snapshots, as a hint. The daemon enforces it.
-const NAME_RULE: &str = "Up to 40 of a-z, 0-9 and -, beginning with a letter.";
-
-const MIB: u64 = 1 << 20;
+use crate::{
+    cluster_view_model::PageRenderContext,
+    form_field::{FormField, FormInputKind},
+    widgets::prose,
+};
 
 /// A change that a user can ask for.
 #[derive(Debug, Clone)]
@@ -20,8 +19,10 @@ pub(crate) struct WebUiAction {
     submit: &'static str,
     title: String,
     about: String,
-    /// The method and the path.
+    /// The method and the path, into which `{name}` moves a field of the body.
     pub(crate) request: String,
+    /// The same with placeholders, for a route that limited users may call although they may not call its neighbours.
+    route: Option<&'static str>,
     body: Value,
     /// Without `pollux` and the fields' arguments.
     command: String,
@@ -30,70 +31,10 @@ pub(crate) struct WebUiAction {
     style: &'static str,
     /// The function in `assets/` that runs it, if it takes more than one request.
     flow: Option<&'static str>,
-}
-
-/// One input of a dialog.
-#[derive(Debug, Clone)]
-pub(crate) struct FormField {
-    label: String,
-    /// Its dotted path in the request body; empty: it is not sent.
-    name: &'static str,
-    /// The text before its value in the command.
-    flag: &'static str,
-    hint: &'static str,
-    input: FormInputKind,
-}
-
-/// The kinds of input. An empty one adds nothing to the command and to the request.
-#[derive(Debug, Clone)]
-pub(crate) enum FormInputKind {
-    /// The name of a new object, with a default.
-    Name(String),
-    Text {
-        required: bool,
-    },
-    /// A list of words, with a default. The command repeats the flag for each.
-    Words(String),
-    /// Several lines of text, with a default.
-    Lines(String),
-    /// A positive integer, with a default.
-    Count(Option<u64>),
-    /// A size entered in GiB, or in MiB if the default is no round number of them. The API and the default use units
-    /// of `unit` bytes.
-    Size {
-        unit: u64,
-        value: Option<u64>,
-    },
-    Check,
-    /// Values with their labels. The first is preselected.
-    Choice(Vec<(String, String)>),
-    /// The first is preselected.
-    Preset(Vec<FormPreset>),
-    /// A local file, with its allowed extensions.
-    File(&'static str),
-    /// This name has to be typed.
-    Confirm(String),
-}
-
-/// A choice that sets several values.
-#[derive(Debug, Clone)]
-pub(crate) struct FormPreset {
-    label: String,
-    /// Its part of the command, and of the request.
-    args: String,
-    body: Value,
-    /// Values for other fields, by their names, unless the user has typed some.
-    defaults: Value,
-}
-
-impl FormPreset {
-    pub(crate) fn new(label: &str, args: impl Into<String>, body: Value) -> Self {
-        Self { label: label.to_owned(), args: args.into(), body, defaults: json!({}) }
-    }
-
-    pub(crate) fn with_defaults(self, defaults: Value) -> Self {
-        Self { defaults, ..self }
-    }
+    /// True if fields that the user leaves as they are add nothing.
+    sends_only_changes: bool,
+    /// The page that opens afterwards, in which `{name}` stands for a field of the body.
+    next_page: Option<&'static str>,
 }
 
 impl WebUiAction {
@@ -105,12 +46,15 @@ impl WebUiAction {
             title,
             about: String::new(),
             request,
+            route: None,
             body: json!({}),
             command,
             fields: Vec::new(),
             min_role: UserRole::Operator,
             style: "",
             flow: None,
+            sends_only_changes: false,
+            next_page: None,
         }
     }
 
@@ -133,20 +77,43 @@ impl WebUiAction {
         Self { body, ..self }
     }
 
-    pub(crate) fn field(self, label: &str, name: &'static str, flag: &'static str, input: FormInputKind) -> Self {
-        self.field_with_hint(label, "", name, flag, input)
+    /// Adds a field. `name` is its dotted path in the body, and `flag` the text before its value in the command.
+    pub(crate) fn field(self, label: &str, name: &str, flag: &str, input: FormInputKind) -> Self {
+        self.with(FormField::new(label, name, flag, input))
     }
 
     pub(crate) fn field_with_hint(
-        mut self,
+        self,
         label: &str,
         hint: &'static str,
-        name: &'static str,
-        flag: &'static str,
+        name: &str,
+        flag: &str,
         input: FormInputKind,
     ) -> Self {
-        self.fields.push(FormField { label: label.to_owned(), name, flag, hint, input });
+        self.with(FormField::new(label, name, flag, input).hint(hint))
+    }
+
+    pub(crate) fn with(mut self, field: FormField) -> Self {
+        self.fields.push(field);
         self
+    }
+
+    /// Adds text to the command, after the fields so far.
+    pub(crate) fn fixed(self, text: &str) -> Self {
+        self.field("", "", text, FormInputKind::Fixed)
+    }
+
+    /// For a dialog that shows present settings: it must not undo what somebody else changes meanwhile.
+    pub(crate) fn only_changes(self) -> Self {
+        Self { sends_only_changes: true, submit: "Save", ..self }
+    }
+
+    pub(crate) fn route(self, route: &'static str) -> Self {
+        Self { route: Some(route), ..self }
+    }
+
+    pub(crate) fn then_open(self, page: &'static str) -> Self {
+        Self { next_page: Some(page), ..self }
     }
 
     pub(crate) fn flow(self, flow: &'static str) -> Self {
@@ -189,7 +156,8 @@ impl WebUiAction {
     /// For display only: the server enforces access.
     fn is_offered_to(&self, ctx: PageRenderContext<'_>) -> bool {
         let is_open = self
-            .request
+            .route
+            .unwrap_or(&self.request)
             .split_once(' ')
             .is_some_and(|(method, path)| pollux_http::is_open_to_limited_users(method, path));
         ctx.has_role(self.min_role) && (is_open || !ctx.user.is_limited())
@@ -199,7 +167,7 @@ impl WebUiAction {
         let style = if self.style.is_empty() { "primary" } else { self.style };
         html! {
             form data-request=(self.request) data-body=(self.body) data-command={ "pollux " (self.command) }
-                data-flow=[self.flow]
+                data-flow=[self.flow] data-only-changes[self.sends_only_changes] data-next-page=[self.next_page]
             {
                 h2 { (self.title) }
                 @if !self.about.is_empty() { p { (prose(&self.about)) } }
@@ -213,103 +181,7 @@ impl WebUiAction {
     }
 }
 
-impl FormField {
-    fn html(&self) -> Markup {
-        let hint = if matches!(self.input, FormInputKind::Name(_)) { NAME_RULE } else { self.hint };
-        let is_size = matches!(self.input, FormInputKind::Size { .. });
-        let is_short = is_size || matches!(self.input, FormInputKind::Count(_)) || self.name.ends_with("bridge");
-        html! {
-            label.short[is_short] {
-                span { (self.label) @if is_size { " in " (self.input.typed_unit().0) } }
-                (self.input_html())
-                @if !hint.is_empty() { small { (prose(hint)) } }
-            }
-        }
-    }
-
-    fn input_html(&self) -> Markup {
-        let name = if self.name.is_empty() { None } else { Some(self.name) };
-        let flag = self.flag;
-        match &self.input {
-            FormInputKind::Name(value) => {
-                html! {
-                    input name=[name] data-flag=(flag) value=(value) required autocapitalize="none" autocomplete="off";
-                }
-            }
-            FormInputKind::Text { required } => {
-                html! {
-                    input name=[name] data-flag=(flag) required[*required] autocapitalize="none" autocomplete="off"
-                        spellcheck="false";
-                }
-            }
-            FormInputKind::Words(value) => {
-                html! {
-                    input name=[name] data-flag=(flag) data-words value=(value) autocapitalize="none" autocomplete="off"
-                        spellcheck="false";
-                }
-            }
-            FormInputKind::Lines(value) => html! { textarea name=[name] data-flag=(flag) rows="3" { (value) } },
-            FormInputKind::Count(value) => {
-                html! {
-                    input type="number" name=[name] data-flag=(flag) value=[value] min="1" required[value.is_some()];
-                }
-            }
-            FormInputKind::Size { unit, value } => {
-                let mib = self.input.default_mib();
-                let typed_mib = self.input.typed_unit().1;
-                let typed = mib.map(|mib| mib as f64 / typed_mib as f64);
-                html! {
-                    input type="number" name=[name] data-flag=(flag) data-typed-mib=(typed_mib)
-                        data-units-per-mib=(MIB / unit) value=[typed] min="0" step="any" required[value.is_some()];
-                }
-            }
-            FormInputKind::Check => html! { input type="checkbox" name=[name] data-flag=(flag); },
-            FormInputKind::Choice(choices) => {
-                html! {
-                    select name=[name] data-flag=(flag) {
-                        @for (value, label) in choices { option value=(value) { (label) } }
-                    }
-                }
-            }
-            FormInputKind::Preset(presets) => {
-                html! {
-                    select data-preset {
-                        @for preset in presets {
-                            option data-flag=(preset.args) data-body=(preset.body) data-proposes=(preset.defaults) {
-                                (preset.label)
-                            }
-                        }
-                    }
-                }
-            }
-            FormInputKind::File(extensions) => html! { input type="file" data-flag=(flag) accept=(extensions); },
-            FormInputKind::Confirm(name) => {
-                html! { input required pattern=(name) title=(name) autocapitalize="none" autocomplete="off"; }
-            }
-        }
-    }
-}
-
-impl FormInputKind {
-    /// The default of a size, rounded up.
-    fn default_mib(&self) -> Option<u64> {
-        let Self::Size { unit, value } = self else { return None };
-        Some(value.as_ref()?.saturating_mul(*unit).div_ceil(MIB))
-    }
-
-    /// The unit in which a size is typed, with its number of MiB.
-    fn typed_unit(&self) -> (&'static str, u64) {
-        // Halves and quarters of a GiB read well.
-        if self.default_mib().is_none_or(|mib| mib.is_multiple_of(256)) { ("GiB", 1024) } else { ("MiB", 1) }
-    }
-
-    /// A choice of names, preceded by an empty option if `none` labels one.
-    pub(crate) fn names<'a>(none: Option<&str>, names: impl IntoIterator<Item = &'a String>) -> Self {
-        let mut choices = Vec::new();
-        if let Some(label) = none {
-            choices.push((String::new(), label.to_owned()));
-        }
-        choices.extend(names.into_iter().map(|name| (name.clone(), name.clone())));
-        Self::Choice(choices)
-    }
+/// The buttons of several actions, side by side.
+pub(crate) fn buttons(ctx: PageRenderContext<'_>, actions: impl IntoIterator<Item = WebUiAction>) -> Markup {
+    html! { .buttons { @for action in actions { (action.button(ctx)) } } }
 }

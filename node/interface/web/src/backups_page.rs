@@ -1,17 +1,21 @@
-//! The page of backup repositories, jobs and tasks.
+//! The pages about backups: of the cluster, of one repository, and of one VM.
 
 use maud::{Markup, html};
-use pollux_api::{BackupJobView, BackupTaskState, BackupTaskView, RepositoryView};
+use pollux_api::{BackupJobView, BackupTaskState, BackupTaskView, RepositoryView, VmView, request_codec::segment};
 use pollux_display::{
     backup,
     units::{age, bytes},
 };
 
 use crate::{
+    action_dialog::buttons,
     actions,
+    backup_lists::backups_link,
     cluster_view_model::PageRenderContext,
     paging::excerpt,
-    widgets::{StatusSeverity, ago, badge, count, prose, section, table, vm_link},
+    widgets::{
+        StatusSeverity, ago, badge, count, lazy_part, property_list, prose, recycle_bin_link, section, table, vm_link,
+    },
 };
 
 pub(crate) fn page(ctx: PageRenderContext<'_>) -> Markup {
@@ -20,37 +24,93 @@ pub(crate) fn page(ctx: PageRenderContext<'_>) -> Markup {
     let missing_title = format!("{} without a backup", count(missing.len(), "VM"));
     let missing_names = html! { p.names { @for vm in shown { (vm_link(&vm.name)) " " } } (more) };
     html! {
-        h1 { "Backups" }
-        (section("repositories", "Repositories", &html! { code { "pollux repo list" } }, &repositories(ctx)))
+        header.title { h1 { "Backups" } .buttons { (recycle_bin_link(ctx.user)) } }
+        (section("repositories", "Repositories", &actions::repositories::add().button(ctx), &repositories(ctx)))
         @if ctx.user.tags.is_empty() {
-            (section("backups", "Backup jobs", &html! { code { "pollux backup job list" } }, &jobs(ctx)))
+            (section("backups", "Backup jobs", &buttons(ctx, actions::backup_jobs::create(&ctx)), &jobs(ctx)))
         }
-        (section("tasks", "Latest tasks", &html! { code { "pollux backup tasks" } }, &tasks(ctx)))
+        (tasks(ctx, |_| true))
         @if !missing.is_empty() {
             (section("missing", &missing_title, &html! {}, &missing_names))
         }
     }
 }
 
+pub(crate) fn of_repository(ctx: PageRenderContext<'_>, repository: &RepositoryView) -> Markup {
+    let name = &repository.name;
+    let is_here = |task: &BackupTaskView| task.repository == *name;
+    // A running job would have the whole repository read again for each of its VMs.
+    let content = lazy_part(&format!("/parts/repositories/{name}"), 0);
+    html! {
+        header.title {
+            h1 { small { "Repository " } (name) }
+            (repository_state(repository))
+            (buttons(ctx, actions::repositories::for_repository(repository)))
+        }
+        p { (repository.location) @if let Some(used) = repository.used_bytes { ", " (bytes(used)) " in use" } }
+        (section("content", "Backups", &html! { code { "pollux backup list --from " (name) } }, &content))
+        (tasks(ctx, is_here))
+    }
+}
+
+/// The backups of a VM in each repository. It may have been deleted, or be of another cluster.
+pub(crate) fn of_vm(ctx: PageRenderContext<'_>, name: &str) -> Markup {
+    let vm = ctx.overview.vm(name);
+    let is_of_vm = |task: &BackupTaskView| task.vm.as_deref() == Some(name);
+    let last_change = ctx.backup_tasks.iter().filter(|task| is_of_vm(task)).filter_map(|task| task.ended).max();
+    html! {
+        header.title {
+            h1 { small { "Backups of " } @if vm.is_some() { (vm_link(name)) } @else { (name) } }
+            (buttons(ctx, vm.and_then(|vm| actions::backups::back_up(&ctx, vm))))
+        }
+        @if ctx.repositories.is_empty() { p.banner { "There is no " a href="/backups" { "repository" } " yet." } }
+        @for RepositoryView { name: repository, .. } in &ctx.repositories {
+            @let list = lazy_part(&format!("/parts/repositories/{repository}/vms/{}", segment(name)), last_change.unwrap_or(0));
+            (section(&format!("in-{repository}"), &format!("In {repository}"), &html! {}, &list))
+        }
+        (tasks(ctx, is_of_vm))
+    }
+}
+
+/// The section on a VM's own page.
+pub(crate) fn summary_of_vm(ctx: PageRenderContext<'_>, vm: &VmView) -> Markup {
+    let covers = |job: &&BackupJobView| job.vms.all != job.vms.names.contains(&vm.name);
+    let jobs: Vec<&str> = ctx.backup_jobs.iter().filter(covers).map(|job| job.name.as_str()).collect();
+    let last_task =
+        ctx.backup_tasks.iter().filter(|task| task.vm.as_ref() == Some(&vm.name)).max_by_key(|task| task.id);
+    let content = html! {
+        (property_list([
+            ("Last backup", vm.last_backup.map_or("none".to_owned(), |time| format!("{} ago", age(ctx.now, time)))),
+            ("Jobs", jobs.join(", ")),
+        ]))
+        @if let Some(task) = last_task.filter(|task| task.state != BackupTaskState::Succeeded) {
+            p { (task.what) ": " (task_state(task)) }
+        }
+    };
+    section("backups", "Backups", &backups_link(&vm.name, "List and restore"), &content)
+}
+
+fn repository_state(repository: &RepositoryView) -> Markup {
+    match (repository.read_only, repository.key_confirmed) {
+        (true, _) => badge(StatusSeverity::Off, "read-only"),
+        (false, true) => badge(StatusSeverity::Good, "in use"),
+        (false, false) => badge(StatusSeverity::Warning, "recovery key not confirmed"),
+    }
+}
+
 fn repositories(ctx: PageRenderContext<'_>) -> Markup {
     let row = |repository: &RepositoryView| {
-        let state = match (repository.read_only, repository.key_confirmed) {
-            (true, _) => badge(StatusSeverity::Off, "read-only"),
-            (false, true) => badge(StatusSeverity::Good, "in use"),
-            (false, false) => badge(StatusSeverity::Warning, "recovery key not confirmed"),
-        };
+        let name = &repository.name;
         let cells = [
-            html! { (repository.name) small { (repository.location) } },
-            state,
+            html! { a href={ "/repositories/" (name) } { (name) } small { (repository.location) } },
+            repository_state(repository),
             html! { (repository.used_bytes.map(bytes).unwrap_or_default()) },
+            buttons(ctx, actions::repositories::confirm_key(repository)),
         ];
-        (format!("repository-{}", repository.name), cells)
+        (format!("repository-{name}"), cells)
     };
-    table(
-        ["Name", "State", "Size"],
-        ctx.repositories.iter().map(row),
-        "None. An admin adds one with `pollux repo add`.",
-    )
+    let none = "None. A repository is a directory or an S3 bucket that stores backups.";
+    table(["Name", "State", "Size", ""], ctx.repositories.iter().map(row), none)
 }
 
 fn jobs(ctx: PageRenderContext<'_>) -> Markup {
@@ -70,28 +130,32 @@ fn jobs(ctx: PageRenderContext<'_>) -> Markup {
             html! { (backup::job_schedule(job)) small { "keep " (job.keep) } },
             html! { @if let Some(time) = job.last_success { (age(ctx.now, time)) " ago" } @else { "never" } },
             html! { @if let Some(time) = job.next_run { "in " (age(time, ctx.now)) } },
-            actions::backups::run_job(job).button(ctx),
+            buttons(ctx, actions::backup_jobs::for_job(&ctx, job)),
         ];
         (format!("backup-job-{}", job.name), cells)
     };
-    let none = "None. An admin schedules backups with `pollux backup job create`.";
+    let none = "None. A job backs VMs up to a repository on a schedule.";
     table(["Name", "State", "Schedule", "Last backup", "Next run", ""], ctx.backup_jobs.iter().map(row), none)
 }
 
-fn tasks(ctx: PageRenderContext<'_>) -> Markup {
+fn task_state(task: &BackupTaskView) -> Markup {
+    let state = match task.state {
+        BackupTaskState::Queued => badge(StatusSeverity::Off, "queued"),
+        BackupTaskState::Running => badge(StatusSeverity::Busy, "running"),
+        BackupTaskState::Succeeded => badge(StatusSeverity::Good, "succeeded"),
+        BackupTaskState::Cancelled => badge(StatusSeverity::Off, "cancelled"),
+        BackupTaskState::Failed => badge(StatusSeverity::Bad, "failed"),
+        BackupTaskState::Unknown => badge(StatusSeverity::Warning, "unknown"),
+    };
+    let why = task.error.as_ref().map(|error| &error.message).or(task.waits_for.as_ref());
+    html! { (state) @if let Some(why) = why { " " small { (prose(why)) } } }
+}
+
+fn tasks(ctx: PageRenderContext<'_>, filter: impl Fn(&BackupTaskView) -> bool) -> Markup {
     let row = |task: &BackupTaskView| {
-        let state = match task.state {
-            BackupTaskState::Queued => badge(StatusSeverity::Off, "queued"),
-            BackupTaskState::Running => badge(StatusSeverity::Busy, "running"),
-            BackupTaskState::Succeeded => badge(StatusSeverity::Good, "succeeded"),
-            BackupTaskState::Cancelled => badge(StatusSeverity::Off, "cancelled"),
-            BackupTaskState::Failed => badge(StatusSeverity::Bad, "failed"),
-            BackupTaskState::Unknown => badge(StatusSeverity::Warning, "unknown"),
-        };
-        let why = task.error.as_ref().map(|error| &error.message).or(task.waits_for.as_ref());
         let cells = [
             html! { (task.what) },
-            html! { (state) @if let Some(why) = why { small { (prose(why)) } } },
+            task_state(task),
             ago(ctx.now, task.ended.unwrap_or(task.queued)),
             html! { @if task.ended.is_none() { (actions::backups::cancel_task(task).button(ctx)) } },
         ];
@@ -99,10 +163,11 @@ fn tasks(ctx: PageRenderContext<'_>) -> Markup {
     };
 
     // Running tasks come first, then failed ones, then the rest; the newest first in each group.
-    let mut tasks: Vec<_> = ctx.backup_tasks.iter().collect();
+    let mut tasks: Vec<_> = ctx.backup_tasks.iter().filter(|task| filter(task)).collect();
     tasks.sort_by_key(|task| {
         (task.state != BackupTaskState::Running, task.state != BackupTaskState::Failed, std::cmp::Reverse(task.id))
     });
     let (shown, more) = excerpt(&tasks, "pollux backup tasks");
-    html! { (table(["Task", "State", "When", ""], shown.iter().copied().map(row), "None.")) (more) }
+    let content = html! { (table(["Task", "State", "When", ""], shown.iter().copied().map(row), "None.")) (more) };
+    section("tasks", "Latest tasks", &html! { code { "pollux backup tasks" } }, &content)
 }

@@ -47,6 +47,10 @@ impl ClusterOverview {
         self.vms.iter().find(|vm| vm.name == name)
     }
 
+    pub(crate) fn volume(&self, name: &str) -> Option<&VolumeView> {
+        self.volumes.iter().find(|volume| volume.name == name)
+    }
+
     pub(crate) fn node(&self, name: &str) -> Option<&NodeView> {
         self.cluster.nodes.iter().find(|node| node.name == name)
     }

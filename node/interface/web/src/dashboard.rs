@@ -3,7 +3,6 @@
 use std::cmp::Reverse;
 
 use maud::{Markup, html};
-use pollux_api::UserRole;
 
 use crate::{
     actions,
@@ -13,28 +12,22 @@ use crate::{
     problem_list::problem_list,
     tables,
     usage_charts::{CPU, DISKS, MEMORY, NETWORK, UsageMetric},
-    vm_table,
-    widgets::{count, host_link, section, vm_link},
+    vm_table, vms_page,
+    widgets::{host_link, section, vm_link},
 };
 
+/// The most VMs on the dashboard.
+const VMS_SHOWN: usize = 10;
 /// The VMs in each list of the busiest, and the number of running VMs from which there are such lists.
 const BUSIEST: usize = 3;
 const BUSIEST_FROM: usize = 6;
 
 pub(crate) fn home(ctx: PageRenderContext<'_>) -> Markup {
     let (tone, sentence) = health_summary::summary(&ctx);
-    let words = ctx.query.words();
-    let hosts: Vec<_> =
-        ctx.cluster.nodes.iter().filter(|node| words.matches(|| host_pages::search_text(node))).collect();
-    let vms: Vec<_> = ctx.vms.iter().collect();
-    let matching_vms = vm_table::matching(ctx, ctx.vms.iter());
-    let found = format!("{} and {} found", count(hosts.len(), "host"), count(matching_vms.len(), "VM"));
-
-    let new_vm = html! {
-        @if !ctx.pools.is_empty() {
-            @if let Some(action) = actions::new_vm::from_image(&ctx) { (action.button(ctx)) }
-            (actions::new_vm::new_vm(&ctx).primary().button(ctx))
-        }
+    let hosts: Vec<_> = ctx.cluster.nodes.iter().collect();
+    let vms = html! {
+        (vm_table::excerpt(ctx, VMS_SHOWN, vms_page::no_vms_text(ctx)))
+        @if ctx.vms.len() > VMS_SHOWN { p.pager { a href="/vms" { "All " (ctx.vms.len()) " VMs" } } }
     };
     let without_pool: Vec<_> =
         ctx.schedulable_hosts().filter(|node| !ctx.pools.iter().any(|pool| pool.node == node.name)).collect();
@@ -43,29 +36,12 @@ pub(crate) fn home(ctx: PageRenderContext<'_>) -> Markup {
     html! {
         .verdict.(tone.class()) { h1 { (sentence) } (problem_list(&ctx.cluster.problems)) }
         (health_summary::key_figures(&ctx))
-        (ctx.query.search_box("Search hosts, VMs and events", &found))
         (tables::active_operations(ctx, |_| true))
         (tables::pending_healing(&ctx, |_| true))
         (section("hosts", "Hosts", &add_pool, &host_pages::table(&ctx, &hosts)))
-        (section("vms", "Virtual machines", &new_vm, &vm_table::table(ctx, &vms, no_vms_text(ctx))))
+        (section("vms", "Virtual machines", &vms_page::new_vm_buttons(ctx), &vms))
         (busiest(&ctx))
         (tables::last_events(ctx, "/events"))
-    }
-}
-
-/// Tells the user of an empty cluster the next step that their role allows.
-fn no_vms_text(ctx: PageRenderContext<'_>) -> &'static str {
-    let has_pools = !ctx.pools.is_empty();
-    match (has_pools, ctx.user.role) {
-        (false, UserRole::Admin) => {
-            "No VMs yet. Their disks need a pool first: a directory or a device on a host. Create one for each host \
-             with Add pool, above."
-        }
-        (false, _) => {
-            "No VMs yet. Their disks need a pool first, which an admin adds: `pollux pool add HOST:main DIRECTORY`"
-        }
-        (true, UserRole::Viewer) => "No VMs yet.",
-        (true, _) => "No VMs yet. Use New VM to create one from an installer ISO or a disk image.",
     }
 }
 
@@ -86,7 +62,7 @@ pub(crate) fn events(ctx: PageRenderContext<'_>) -> Markup {
             @if !ctx.query.vm.is_empty() { " of VM " (vm_link(&ctx.query.vm)) }
             @if !ctx.query.host.is_empty() { " on " (host_link(&ctx.query.host)) }
         }
-        (ctx.query.search_box("Search events", &found))
+        (ctx.query.search_box("Filter events", &found))
         (section("events", "Newest first", &html! { code { "pollux events" } }, &list))
     }
 }

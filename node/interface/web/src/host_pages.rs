@@ -1,7 +1,7 @@
 //! The host table and the host page.
 
 use maud::{Markup, html};
-use pollux_api::{NodeHealthView, NodeView, PoolView, RaftLogHealthView, ResourceUsageSample};
+use pollux_api::{NodeHealthView, NodeView, PoolView, RaftLogHealthView};
 use pollux_display::units::{bytes, format_ms, mib};
 
 use crate::{
@@ -60,8 +60,7 @@ fn pools_of<'a>(overview: &'a ClusterOverview, node: &'a NodeView) -> impl Itera
 
 /// The text of a host that a search examines.
 pub(crate) fn search_text(node: &NodeView) -> String {
-    let (_, state) = state_text(node);
-    format!("{} {} {state}", node.name, roles(node))
+    format!("{} {} {}", node.name, node.address, roles(node))
 }
 
 pub(crate) fn table(overview: &ClusterOverview, nodes: &[&NodeView]) -> Markup {
@@ -95,10 +94,10 @@ pub(crate) fn table(overview: &ClusterOverview, nodes: &[&NodeView]) -> Markup {
         (format!("host-{}", node.id), cells)
     };
     let headings = ["Name", "State", "VMs", "CPU", "Memory used", "Allocated to VMs", "Pools"];
-    widgets::table(headings, nodes.iter().copied().map(row), "No host matches.")
+    widgets::table(headings, nodes.iter().copied().map(row), "None.")
 }
 
-pub(crate) fn page(ctx: PageRenderContext<'_>, node: &NodeView, history: &[ResourceUsageSample]) -> Markup {
+pub(crate) fn page(ctx: PageRenderContext<'_>, node: &NodeView) -> Markup {
     let properties = [
         ("Role", roles(node)),
         ("Drained", node.drain.as_ref().map(|drain| drain.reason.clone()).unwrap_or_default()),
@@ -122,8 +121,8 @@ pub(crate) fn page(ctx: PageRenderContext<'_>, node: &NodeView, history: &[Resou
             .buttons { @if !node.witness { (actions::host::drain(node).button(ctx)) } }
         }
         (tables::active_operations(ctx, |operation| is_here(&operation.from) || is_here(&operation.to)))
-        (usage_charts::usage(history, node.memory_mib))
         @if !node.witness {
+            (usage_charts::charts(&format!("/v1/nodes/{}/history", node.name)))
             (section("vms", "Virtual machines", &html! {}, &crate::vm_table::table(ctx, &vms, "No VMs on this host.")))
             @let pools = crate::storage_page::pools(pools_of(&ctx, node), "None: this host stores no VM disks.");
             (section("pools", "Pools", &actions::host::add_pool(&[node]).button(ctx), &pools))

@@ -8,20 +8,27 @@ use pollux_http::https::SignInPage;
 use crate::{
     assets::url,
     cluster_view_model::{ClusterOverview, PageRenderContext},
-    health_summary,
+    health_summary, search,
     widgets::prose,
 };
 
 /// The libraries, each with the file that has its licence.
-const LICENCES: [(&str, &str); 4] = [
+const LICENCES: [(&str, &str); 5] = [
     ("noVNC", "lib/@novnc/novnc/LICENSE.txt"),
     ("pako", "lib/@novnc/novnc/vendor/pako/LICENSE"),
     ("xterm.js", "lib/@xterm/xterm/LICENSE"),
     ("Idiomorph", "lib/idiomorph/LICENSE"),
+    ("uPlot", "lib/uplot/LICENSE"),
 ];
 
-const PAGES: [(&str, &str); 5] =
-    [("Cluster", "/"), ("Storage", "/storage"), ("Backups", "/backups"), ("Users", "/users"), ("Events", "/events")];
+const PAGES: [(&str, &str); 6] = [
+    ("Cluster", "/"),
+    ("VMs", "/vms"),
+    ("Storage", "/storage"),
+    ("Backups", "/backups"),
+    ("Users", "/users"),
+    ("Events", "/events"),
+];
 
 fn document(title: &str, script: &str, body: &Markup) -> String {
     let page = html! {
@@ -82,6 +89,7 @@ pub(crate) fn wrap(ctx: PageRenderContext<'_>, title: &str, main: &Markup) -> St
                         a href=(path) aria-current=[(name == title).then_some("page")] { (name) }
                     }
                 }
+                (search::finder())
                 (health_summary::status_badge(ctx))
                 .user {
                     span title=(pollux_display::access::rights_of(ctx.user)) {
@@ -113,8 +121,8 @@ pub(crate) fn missing(kind: &str, name: &str) -> Markup {
         p {
             "It may have been renamed or removed: see the "
             a href="/events" { "events" }
-            ", or "
-            a href="/" { "the cluster" }
+            ", or the "
+            a href="/recycle-bin" { "recycle bin" }
             "."
         }
     }

@@ -2,29 +2,42 @@
 
 use maud::{Markup, html};
 use pollux_api::{ImageKind, ImageView, PoolState, PoolView, VolumeHealth, VolumeView};
-use pollux_display::units::bytes;
+use pollux_display::{natural_order::NaturalKey, units::bytes};
 
 use crate::{
+    action_dialog::buttons,
     actions,
     cluster_view_model::PageRenderContext,
-    widgets::{StatusSeverity, ago, badge, count, meter, prose, section, table, tags, vm_link},
+    widgets::{
+        StatusSeverity, ago, badge, count, meter, prose, recycle_bin_link, section, table, tags, vm_link, volume_link,
+    },
 };
 
 pub(crate) fn page(ctx: PageRenderContext<'_>) -> Markup {
     let hosts: Vec<_> = ctx.schedulable_hosts().collect();
     let words = ctx.query.words();
-    let volumes: Vec<_> =
+    let mut volumes: Vec<_> =
         ctx.volumes.iter().filter(|volume| volume.image.is_none() && words.matches(|| search_text(volume))).collect();
+    volumes.sort_by_cached_key(|volume| NaturalKey::of(&volume.name));
     let (shown, pager) = ctx.query.page_of(&volumes);
     let volume_table = html! {
-        (ctx.query.search_box("Search volumes", &format!("{} found", count(volumes.len(), "volume"))))
+        (ctx.query.search_box("Filter volumes", &format!("{} found", count(volumes.len(), "volume"))))
         (volume_table(ctx, shown)) (pager)
     };
+
+    let mut pool_actions = vec![actions::host::add_pool(&hosts)];
+    let mut image_actions = Vec::new();
+    let mut volume_actions = Vec::new();
+    if !ctx.pools.is_empty() {
+        pool_actions.insert(0, actions::storage::set_default_pool(&ctx));
+        image_actions.push(actions::storage::add_image(&ctx));
+        volume_actions.extend([actions::storage::import_volume(&ctx), actions::storage::new_volume(&ctx)]);
+    }
     html! {
-        h1 { "Storage" }
-        (section("pools", "Pools", &actions::host::add_pool(&hosts).button(ctx), &pools(ctx.pools.iter(), "None yet.")))
-        (section("images", "Images", &html! { code { "pollux image add" } }, &images(ctx)))
-        (section("volumes", "Volumes", &html! { code { "pollux volume list" } }, &volume_table))
+        header.title { h1 { "Storage" } .buttons { (recycle_bin_link(ctx.user)) } }
+        (section("pools", "Pools", &buttons(ctx, pool_actions), &pools(ctx.pools.iter(), "None yet.")))
+        (section("images", "Images", &buttons(ctx, image_actions), &images(ctx)))
+        (section("volumes", "Volumes", &buttons(ctx, volume_actions), &volume_table))
     }
 }
 
@@ -43,7 +56,7 @@ pub(crate) fn pools<'a>(pools: impl Iterator<Item = &'a PoolView>, none: &str) -
             PoolState::Unknown => badge(StatusSeverity::Warning, "unknown"),
         };
         let cells = [
-            html! { (pool.place) small { (pool.path) } },
+            html! { (pool.place) @if pool.is_default { " " span.tag { "default" } } small { (pool.path) } },
             html! { (state) @if let Some(why) = &pool.why { small { (prose(why)) } } },
             html! {
                 @if let Some((size, free)) = pool.size_bytes.zip(pool.free_bytes) {
@@ -81,18 +94,18 @@ fn images(ctx: PageRenderContext<'_>) -> Markup {
 fn volume_table(ctx: PageRenderContext<'_>, volumes: &[&VolumeView]) -> Markup {
     let row = |volume: &VolumeView| {
         let cells = [
-            html! { (volume.name) " " (tags(&volume.tags)) },
+            html! { (volume_link(&volume.name)) " " (tags(&volume.tags)) },
             html! { @if let Some(vm) = &volume.vm { (vm_link(vm)) } @else { "unattached" } },
             html! { (bytes(volume.size_bytes)) },
             replicas(volume),
-            html! { @if volume.vm.is_none() { (actions::storage::delete_volume(volume).button(ctx)) } },
+            html! { @if volume.vm.is_none() { (actions::volume::delete(volume).button(ctx)) } },
         ];
         (format!("volume-{}", volume.id), cells)
     };
     table(["Name", "VM", "Size", "Replicas", ""], volumes.iter().copied().map(row), "None.")
 }
 
-const fn health(volume: &VolumeView) -> (StatusSeverity, &'static str) {
+pub(crate) const fn health(volume: &VolumeView) -> (StatusSeverity, &'static str) {
     match volume.health {
         VolumeHealth::Making => (StatusSeverity::Busy, "being created"),
         VolumeHealth::Ready => (StatusSeverity::Good, "ready"),
@@ -109,5 +122,15 @@ fn places(volume: &VolumeView) -> String {
 /// The health of a volume, and its pools.
 pub(crate) fn replicas(volume: &VolumeView) -> Markup {
     let (tone, text) = health(volume);
-    html! { (badge(tone, text)) small { (places(volume)) } }
+    html! {
+        @if let Some(restore) = &volume.restore {
+            @let tone = if restore.failure.is_some() { StatusSeverity::Bad } else { StatusSeverity::Busy };
+            (badge(tone, &format!("being restored, up to {} to go", bytes(restore.missing_bytes))))
+            @if let Some(failure) = &restore.failure { small { (prose(failure)) } }
+        } @else {
+            (badge(tone, text))
+        }
+        @if let Some(moving) = &volume.moving { " " (badge(StatusSeverity::Busy, &format!("moving to {}", moving.to))) }
+        small { (places(volume)) }
+    }
 }

@@ -1,12 +1,15 @@
 //! Rendering tests with fixture clusters. The system tests drive the web UI in a browser.
 
 use pollux_api::{
-    ClusterView, LastFailoversView, NodeHealthView, NodeView, Problem, ProblemCode, Protection, ResourceUsageSample,
-    SecondaryView, UsageView, VmView,
+    ClusterView, LastFailoversView, NodeHealthView, NodeView, PoolView, Problem, ProblemCode, Protection, ReplicaView,
+    SecondaryView, UsageView, UserView, VmView, VolumeView,
 };
-use pollux_fixtures::api_views::{node, web};
+use pollux_fixtures::api_views::{node, pool, web};
 
-use crate::{ClusterOverview, assets, health_summary::summary, usage_charts, widgets::StatusSeverity};
+use crate::{
+    ClusterOverview, PageRenderContext, actions, assets, health_summary::summary, paging::PageQuery, search,
+    widgets::StatusSeverity,
+};
 
 /// Three healthy nodes, with `web` in lockstep on n1 and n2.
 fn healthy() -> ClusterOverview {
@@ -106,16 +109,67 @@ fn a_vm_counts_as_protected_only_while_another_host_could_take_it() {
     })));
 }
 
+/// The links that the search finds, the best first.
+fn found(overview: &ClusterOverview, text: &str) -> Vec<String> {
+    let query = PageQuery { q: text.to_owned(), ..PageQuery::default() };
+    let html =
+        search::results(PageRenderContext { overview, user: &admin(), query: &query, events: &[] }).into_string();
+    html.split("href=\"").skip(1).filter_map(|rest| Some(rest.split_once('"')?.0.to_owned())).collect()
+}
+
+fn admin() -> UserView {
+    serde_json::from_value(serde_json::json!({ "name": "ann", "role": "admin", "created": 0, "key_since": 0 })).unwrap()
+}
+
 #[test]
-fn chart_breaks_the_line_at_gaps() {
-    let at = |at, cpu_percent| ResourceUsageSample { at, cpu_percent, ..ResourceUsageSample::default() };
-    let drawn =
-        usage_charts::usage(&[at(0, 0.0), at(5_000, 50.0), at(55_000, 200.0), at(60_000, 100.0)], 1).into_string();
-    assert!(
-        drawn.contains(r#"<polyline points="0,100 50,75 "></polyline><polyline points="550,0 600,50 ">"#),
-        "{drawn}"
-    );
-    assert_eq!(usage_charts::usage(&[at(0, 0.0)], 1).into_string(), "");
+fn search_ranks_names_and_knows_addresses_in_every_spelling() {
+    let vm = |name: &str, address: &str| VmView {
+        name: name.into(),
+        addresses: Some(vec![address.into()]),
+        nics: Vec::new(),
+        ..web()
+    };
+    let mut overview = modified(|overview| {
+        overview.vms.extend([
+            vm("old-web", "198.51.100.10"),
+            vm("web-10", "198.51.100.11"),
+            vm("web-9", "198.51.100.1"),
+        ]);
+    });
+    overview.vms[0].nics[0].mac = "52:54:00:ab:cd:ef".into();
+
+    assert_eq!(found(&overview, " WEB"), ["/vms/web", "/vms/web-9", "/vms/web-10", "/vms/old-web"]);
+    assert_eq!(found(&overview, "198.51.100.1")[0], "/vms/web-9");
+    assert_eq!(found(&overview, "n2"), ["/hosts/n2"]);
+    for mac in ["52:54:00:AB:CD:EF", "52-54-00-AB-CD-EF", "5254.00ab.cdef", "525400-abcdef", "525400abcdef", "cd:ef"] {
+        assert_eq!(found(&overview, mac), ["/vms/web"], "{mac}");
+    }
+}
+
+#[test]
+fn snapshots_are_not_offered_on_pools_that_cannot_take_them() {
+    let blocker = |supports_snapshots| {
+        let overview = modified(|overview| {
+            let volume =
+                VolumeView { vm: Some("web".into()), ..pollux_fixtures::api_views::volume("web", &["n1:fast"]) };
+            let pool = |replica: &ReplicaView| PoolView {
+                place: replica.place.clone(),
+                supports_snapshots,
+                ..pool("n1", "fast")
+            };
+            overview.pools = volume.replicas.iter().map(pool).collect();
+            overview.vms[0].disks = vec![
+                serde_json::from_value(
+                    serde_json::json!({ "volume": volume.name, "size_bytes": 1, "boot": true, "serial": "" }),
+                )
+                .unwrap(),
+            ];
+            overview.volumes = vec![volume];
+        });
+        actions::snapshots::blocker(&overview, &overview.vms[0])
+    };
+    assert!(blocker(Some(false)).unwrap().contains("XFS or btrfs"));
+    assert_eq!([blocker(Some(true)), blocker(None)], [None, None]);
 }
 
 #[test]

@@ -1,12 +1,12 @@
-//! Charts of a VM's or host's usage in the last hour.
+//! The usage of VMs and hosts: its present figures, and the frame of its charts.
 
 use maud::{Markup, html};
-use pollux_api::ResourceUsageSample;
-use pollux_display::units::{bytes, format_ms};
+use pollux_api::{HistoryRange, ResourceUsageSample};
+use pollux_display::units::bytes;
 
 use crate::widgets::section;
 
-/// One charted metric.
+/// One figure.
 pub(crate) struct UsageMetric {
     pub(crate) title: &'static str,
     /// The value, in the unit that `format` takes.
@@ -30,14 +30,6 @@ pub(crate) const NETWORK: UsageMetric = UsageMetric {
     format: rate,
 };
 
-/// A chart's size in its own units.
-const WIDTH: u64 = 600;
-const HEIGHT: u64 = 100;
-/// A longer gap between samples breaks the line, in milliseconds.
-const GAP_MS: u64 = 20_000;
-/// The top of a chart of rates is at least this, so that an idle guest looks idle.
-const RATE_TOP_MIN: u64 = 64 << 10;
-
 fn rate(per_s: u64) -> String {
     bytes(per_s) + "/s"
 }
@@ -46,49 +38,23 @@ impl UsageMetric {
     pub(crate) fn display(&self, usage: &ResourceUsageSample) -> String {
         (self.format)((self.value)(usage))
     }
-
-    fn chart(
-        &self,
-        history: &[ResourceUsageSample],
-        (first, last): (&ResourceUsageSample, &ResourceUsageSample),
-        top_min: u64,
-        more: &str,
-    ) -> Markup {
-        let peak = history.iter().map(self.value).max().unwrap_or(0);
-        let top = peak.max(top_min).max(1);
-        let span_ms = last.at.saturating_sub(first.at).max(1);
-        let point = |sample: &ResourceUsageSample| {
-            let x = sample.at.saturating_sub(first.at).min(span_ms) * WIDTH / span_ms;
-            // In SVG, y grows downwards.
-            let y = HEIGHT - (self.value)(sample).saturating_mul(HEIGHT) / top;
-            format!("{x},{y} ")
-        };
-        let lines = history.chunk_by(|one, next| next.at.saturating_sub(one.at) <= GAP_MS);
-        let lines = lines.map(|line| line.iter().map(point).collect::<String>());
-        html! {
-            figure {
-                figcaption { (self.title) strong { (self.display(last)) } }
-                svg viewBox={ "0 -2 " (WIDTH) " " (HEIGHT + 4) } preserveAspectRatio="none" aria-hidden="true" {
-                    @for line in lines { polyline points=(line) {} }
-                }
-                small { "peak " ((self.format)(peak)) (more) }
-            }
-        }
-    }
 }
 
-/// Empty until there are two samples.
-pub(crate) fn usage(history: &[ResourceUsageSample], memory_mib: u64) -> Markup {
-    let [first, .., last] = history else { return html! {} };
-    let wait =
-        last.wait_us.map(|us| format!("; a request takes {}.{} ms", us / 1_000, us / 100 % 10)).unwrap_or_default();
-    let charts = html! {
-        .charts {
-            (CPU.chart(history, (first, last), 100, ""))
-            (MEMORY.chart(history, (first, last), memory_mib.saturating_mul(1 << 20), ""))
-            (DISKS.chart(history, (first, last), RATE_TOP_MIN, &wait))
-            (NETWORK.chart(history, (first, last), RATE_TOP_MIN, ""))
+/// The charts of the history at `path` in the API, which `assets/charts.js` draws.
+pub(crate) fn charts(path: &str) -> Markup {
+    let label = |range| match range {
+        HistoryRange::Hour => "Hour",
+        HistoryRange::Day => "Day",
+        HistoryRange::Week => "Week",
+        HistoryRange::Month => "Month",
+    };
+    let ranges = html! {
+        #ranges.tabs data-keep role="group" aria-label="Time range" {
+            @for range in HistoryRange::ALL { button type="button" data-range=(range.name()) { (label(range)) } }
         }
     };
-    section("usage", "Usage", &html! { small { "last " (format_ms(last.at.saturating_sub(first.at))) } }, &charts)
+    let charts = html! {
+        div id={ "charts" (path) } data-keep data-history=(path) { p.finding {} .charts {} p.marks role="status" {} }
+    };
+    section("usage", "Usage", &ranges, &charts)
 }

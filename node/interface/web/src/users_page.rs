@@ -5,6 +5,7 @@ use pollux_api::{GroupRoleView, SingleSignOnView, UserView};
 use pollux_display::access::{rights, rights_of};
 
 use crate::{
+    action_dialog::buttons,
     actions,
     cluster_view_model::PageRenderContext,
     widgets::{ago, prose, section, table},
@@ -33,7 +34,7 @@ fn user_table(ctx: PageRenderContext<'_>, users: &[UserView]) -> Markup {
             html! {
                 @if user.single_sign_on { "single sign-on" } @else { "a key, issued " (ago(ctx.now, user.key_since)) }
             },
-            html! { .buttons { @for action in actions::users::for_user(user) { (action.button(ctx)) } } },
+            buttons(ctx, actions::users::for_user(user)),
         ];
         (format!("user-{}", user.name), cells)
     };

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use maud::{Markup, html};
-use pollux_api::{Desired, NicView, Protection, UserRole, VmOwnershipPhaseView, VmView};
+use pollux_api::{Desired, NicView, Protection, UserRole, VmOwnershipPhaseView, VmRunStateView, VmView};
 use pollux_display::{
     natural_order::NaturalKey,
     units::{bytes, mib},
@@ -15,10 +15,11 @@ use crate::{
     cluster_view_model::{ClusterOverview, PageRenderContext},
     tables::{vm_protection, vm_state},
     usage_charts::{CPU, MEMORY},
-    widgets::{Row, host_link, prose, table_with_headings, tags, vm_link},
+    widgets::{self, Row, host_link, prose, table_with_headings, tags, vm_link},
 };
 
-const COLUMNS: [&str; 8] = ["Name", "State", "Host", "Protection", "CPU", "Memory", "Disks", "Network"];
+/// The last one has the buttons.
+const COLUMNS: [&str; 9] = ["Name", "State", "Host", "Protection", "CPU", "Memory", "Disks", "Network", ""];
 
 fn host(vm: &VmView) -> &str {
     vm.node.as_ref().unwrap_or(&vm.home)
@@ -78,8 +79,23 @@ pub(crate) fn matching<'a>(ctx: PageRenderContext<'_>, all: impl Iterator<Item =
 /// The text of a VM that a search examines.
 fn search_text(overview: &ClusterOverview, vm: &VmView) -> String {
     let state = if overview.is_host_down(vm) { "its host is down".to_owned() } else { state(vm) };
+    format!("{} {state} {} {}", identifying_text(vm), host(vm), protection(vm))
+}
+
+/// The text by which somebody may know a VM.
+pub(crate) fn identifying_text(vm: &VmView) -> String {
     let addresses = vm.addresses.as_deref().unwrap_or_default().join(" ");
-    format!("{} {state} {} {} {addresses} {} {}", vm.name, host(vm), protection(vm), vm.tags.join(" "), vm.notes)
+    let macs = vm.nics.iter().map(mac_spellings).collect::<Vec<_>>().join(" ");
+    format!("{} {addresses} {macs} {} {}", vm.name, vm.tags.join(" "), vm.notes)
+}
+
+/// A MAC address as Linux, Windows, Cisco and HP switches, and DHCP servers print it.
+fn mac_spellings(NicView { mac, .. }: &NicView) -> String {
+    let digits: Vec<char> = mac.chars().filter(|letter| *letter != ':').collect();
+    let grouped = |length: usize, separator: &str| {
+        digits.chunks(length).map(String::from_iter).collect::<Vec<_>>().join(separator)
+    };
+    [mac.clone(), grouped(2, "-"), grouped(4, "."), grouped(4, "-"), grouped(6, "-"), grouped(12, "")].join(" ")
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -133,7 +149,7 @@ fn filters(ctx: PageRenderContext<'_>, all: &[&VmView]) -> Markup {
             // A phone shows no headings to click on.
             @if all.len() > 1 {
                 select #filter-sort.narrow name="sort" aria-label="Order" data-filter {
-                    @for column in &order {
+                    @for column in order.iter().filter(|column| !column.is_empty()) {
                         option value=(first_order(column)) selected[query.sort.trim_start_matches('-') == column] {
                             "By " (column)
                         }
@@ -150,6 +166,9 @@ fn first_order(column: &str) -> String {
 }
 
 fn heading(ctx: PageRenderContext<'_>, title: &str) -> Markup {
+    if title.is_empty() {
+        return html! { th scope="col" { span.unseen { "Actions" } } };
+    }
     let column = title.to_lowercase();
     let sort = if ctx.query.sort.is_empty() { "name" } else { &ctx.query.sort };
     let (order, next) = match sort.strip_prefix('-') {
@@ -180,8 +199,24 @@ fn row(ctx: PageRenderContext<'_>, vm: &VmView, can_select: bool) -> Row<{ COLUM
         html! { @if let Some(usage) = usage { (MEMORY.display(usage)) " of " } (mib(vm.memory_mib)) },
         html! { @if !vm.disks.is_empty() { (bytes(disk_bytes(vm))) } },
         html! { (networks(vm)) @if let Some(address) = first_address { small { (address) } } },
+        html! {
+            .buttons {
+                (actions::vm::power_switch(vm).button(ctx))
+                @if ctx.has_role(UserRole::Operator) { a.button href={ "/vms/" (vm.name) "#stage" } { "Console" } }
+            }
+        },
     ];
     (format!("vm-{}", vm.id), cells)
+}
+
+/// The first `count` VMs, those with trouble first, then those that run.
+pub(crate) fn excerpt(ctx: PageRenderContext<'_>, count: usize, none: &str) -> Markup {
+    let mut vms: Vec<&VmView> = ctx.overview.vms.iter().collect();
+    vms.sort_by_cached_key(|vm| {
+        let runs_well = vm.runtime == VmRunStateView::Running && !vm.at_risk;
+        (actions::vm::is_at_rest(vm), runs_well, NaturalKey::of(&vm.name))
+    });
+    widgets::table(COLUMNS, vms.iter().take(count).map(|vm| row(ctx, vm, false)), none)
 }
 
 /// The requested page of these VMs. `none` is the text for when there are none at all.

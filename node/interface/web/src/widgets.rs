@@ -1,7 +1,7 @@
 //! HTML widgets shared by the pages.
 
 use maud::{Markup, html};
-use pollux_api::request_codec::segment;
+use pollux_api::{UserView, request_codec::segment};
 use pollux_display::units::{age, format_time};
 
 /// The severity of a state. Each has its own symbol as well as a colour.
@@ -45,6 +45,11 @@ pub(crate) fn ago(now: u64, then: u64) -> Markup {
     html! { time datetime=(format_time(then)) title=(format_time(then)) { (text) } }
 }
 
+/// A date and time in UTC, which `assets/parts.js` turns into the user's own.
+pub(crate) fn local_time(at: u64) -> Markup {
+    html! { time.local datetime=(format_time(at)) { (format_time(at)) } }
+}
+
 pub(crate) fn vm_link(name: &str) -> Markup {
     html! { a href={ "/vms/" (segment(name)) } { (name) } }
 }
@@ -53,9 +58,23 @@ pub(crate) fn host_link(name: &str) -> Markup {
     html! { a href={ "/hosts/" (segment(name)) } { (name) } }
 }
 
+pub(crate) fn volume_link(name: &str) -> Markup {
+    html! { a href={ "/volumes/" (segment(name)) } { (name) } }
+}
+
+/// Users with limits have no recycle bin.
+pub(crate) fn recycle_bin_link(user: &UserView) -> Markup {
+    html! { @if !user.is_limited() { a.button href="/recycle-bin" { "Recycle bin" } } }
+}
+
+/// A part that is too slow for each refresh. `assets/parts.js` loads it, and again when `version` changes.
+pub(crate) fn lazy_part(url: &str, version: u64) -> Markup {
+    html! { div id={ (url) "@" (version) } data-keep data-part=(url) { p.none { "Reading the repository…" } } }
+}
+
 /// Each leads to the VMs that have it.
 pub(crate) fn tags(tags: &[String]) -> Markup {
-    html! { @for tag in tags { a.tag href={ "/?tag=" (segment(tag)) "#vms" } { (tag) } " " } }
+    html! { @for tag in tags { a.tag href={ "/vms?tag=" (segment(tag)) } { (tag) } " " } }
 }
 
 /// A part of a page, with the buttons that belong to its heading.

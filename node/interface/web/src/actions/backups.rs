@@ -1,37 +1,125 @@
 //! Actions on backups.
 
-use pollux_api::{BackupJobView, BackupTaskView, VmView};
+use pollux_api::{BackupTaskView, BackupView, VmView};
+use pollux_display::units::format_time;
 use serde_json::json;
 
+use super::{pool_fields::with_pools, vm::is_at_rest};
 use crate::{
-    action_dialog::{FormInputKind, WebUiAction},
+    action_dialog::WebUiAction,
     cluster_view_model::ClusterOverview,
+    form_field::{FormField, FormInputKind},
 };
 
-/// `None`: no repository takes backups.
-pub(crate) fn back_up(overview: &ClusterOverview, VmView { name, .. }: &VmView) -> Option<WebUiAction> {
-    let repositories: Vec<_> = overview
-        .repositories
-        .iter()
-        .filter(|repository| !repository.read_only)
-        .map(|repository| &repository.name)
-        .collect();
-    if repositories.is_empty() {
-        return None;
-    }
+const RESTORE_ROUTE: &str = "POST /v1/repositories/{name}/backups/{id}/restore";
 
-    let request = "POST /v1/backups".into();
+/// `None`: no repository takes backups.
+pub(super) fn writable_repositories(overview: &ClusterOverview) -> Option<FormInputKind> {
+    let writable = overview.repositories.iter().filter(|repository| !repository.read_only);
+    let names: Vec<_> = writable.map(|repository| &repository.name).collect();
+    (!names.is_empty()).then(|| FormInputKind::names(None, names))
+}
+
+pub(crate) fn back_up(overview: &ClusterOverview, VmView { name, .. }: &VmView) -> Option<WebUiAction> {
     let command = format!("backup create {name}");
-    let action = WebUiAction::new("Back up", format!("Back up {name}"), request, command)
+    let action = WebUiAction::new("Back up", format!("Back up {name}"), "POST /v1/backups".into(), command)
+        .about("The guest keeps running. Only what has changed since its last backup is read.")
         .body(json!({ "vm": name }))
-        .field("Repository", "repository", " --to ", FormInputKind::names(None, repositories));
+        .field("Repository", "repository", " --to ", writable_repositories(overview)?);
     Some(action)
 }
 
-pub(crate) fn run_job(BackupJobView { name, .. }: &BackupJobView) -> WebUiAction {
-    let request = format!("POST /v1/backup-jobs/{name}/run");
-    let command = format!("backup job run {name}");
-    WebUiAction::new("Run now", format!("Run backup job {name}"), request, command).for_admins()
+/// The actions on one backup.
+pub(crate) fn for_backup(overview: &ClusterOverview, backup: &BackupView) -> [WebUiAction; 4] {
+    [restore(overview, backup), restore_copy(overview, backup), test(backup), delete(backup)]
+}
+
+fn path(backup: &BackupView) -> String {
+    format!("/v1/repositories/{}/backups/{}", backup.repository, backup.id)
+}
+
+fn command(verb: &str, BackupView { vm, repository, id, .. }: &BackupView) -> String {
+    format!("backup {verb} {vm} --from {repository} --id {id}")
+}
+
+fn title(action: &str, backup: &BackupView) -> String {
+    format!("{action} {} as of {}", backup.vm, format_time(backup.time))
+}
+
+fn with_restore_fields(overview: &ClusterOverview, action: WebUiAction) -> WebUiAction {
+    let hosts = FormInputKind::names(Some("automatic"), overview.schedulable_hosts().map(|node| &node.name));
+    let action = action.route(RESTORE_ROUTE).field("Host", "node", " --node ", hosts);
+    with_pools(action, overview, "as before", &[]).field(
+        "Start it at once, while its data arrives",
+        "start",
+        " --start",
+        FormInputKind::Check,
+    )
+}
+
+/// A VM of that name makes way first.
+fn restore(overview: &ClusterOverview, backup: &BackupView) -> WebUiAction {
+    let name = &backup.vm;
+    let request = format!("POST {}/restore", path(backup));
+    let Some(vm) = overview.vm(name) else {
+        let action = WebUiAction::new("Restore", title("Restore", backup), request, command("restore", backup));
+        return with_restore_fields(overview, action.flow("restore"));
+    };
+
+    let command = format!("vm delete {name} --volumes && pollux {}", command("restore", backup));
+    let has_snapshots = overview.snapshots.iter().any(|snapshot| snapshot.vm.as_ref() == Some(name));
+    let precondition = match (is_at_rest(vm), has_snapshots) {
+        (true, false) => "",
+        (true, true) => " Delete its snapshots first.",
+        (false, false) => " Stop it first.",
+        (false, true) => " Stop it and delete its snapshots first.",
+    };
+    let action = WebUiAction::new("Restore", title("Restore", backup), request, command)
+        .about(format!("The present VM {name} and its disks are deleted. They stay in the recycle bin for a day, unless the restore needs their space.{precondition}"))
+        .body(json!({ "replaces": { "name": name, "volumes": pollux_display::vm::volumes(vm) } }))
+        .flow("restore");
+    with_restore_fields(overview, action).destructive(name)
+}
+
+fn restore_copy(overview: &ClusterOverview, backup: &BackupView) -> WebUiAction {
+    let request = format!("POST {}/restore", path(backup));
+    let command = format!("{} --new-identity", command("restore", backup));
+    let action = WebUiAction::new("Restore as a copy", title("Restore a copy of", backup), request, command)
+        .about("The copy gets new MAC addresses. Its guest may still have the original's static addresses.")
+        .body(json!({ "new_identity": true }))
+        .field("Name of the new VM", "name", " --as ", FormInputKind::Name(format!("{:.24}-restored", backup.vm)))
+        .flow("restore");
+    with_restore_fields(overview, action)
+}
+
+fn test(backup: &BackupView) -> WebUiAction {
+    let check = FormField::new(
+        "Command that must succeed in the guest",
+        "check",
+        " --check ",
+        FormInputKind::Text { required: false },
+    );
+    WebUiAction::new(
+        "Test",
+        title("Test the restore of", backup),
+        format!("POST {}/prove", path(backup)),
+        command("prove", backup),
+    )
+    .about("The backup boots as a temporary VM with disconnected NICs, and QEMU's guest agent in it must respond.")
+    .route("POST /v1/repositories/{name}/backups/{id}/prove")
+    .with(check.example("pg_isready"))
+}
+
+fn delete(backup: &BackupView) -> WebUiAction {
+    WebUiAction::new(
+        "Delete",
+        title("Delete the backup of", backup),
+        format!("DELETE {}", path(backup)),
+        command("delete", backup),
+    )
+    .about("This cannot be undone. The other backups stay complete.")
+    .route("DELETE /v1/repositories/{name}/backups/{id}")
+    .destructive(&backup.vm)
 }
 
 pub(crate) fn cancel_task(BackupTaskView { id, what, .. }: &BackupTaskView) -> WebUiAction {

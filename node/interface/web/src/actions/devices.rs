@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use pollux_api::{DiskView, ImageKind, IsoView, NicView, VmView, VolumeHealth};
+use pollux_api::{CreateNic, ImageKind, IsoView, NicModel, NicView, VmView, VolumeHealth};
 use serde_json::json;
 
+use super::{pool_fields::with_pools, storage::NEW_DISK_BYTES};
 use crate::{
-    action_dialog::{FormInputKind, WebUiAction},
+    action_dialog::WebUiAction,
     cluster_view_model::ClusterOverview,
+    form_field::{FormField, FormInputKind},
 };
 
 /// The drives of a VM with a screen.
@@ -29,32 +31,42 @@ pub(super) fn free_volumes(overview: &ClusterOverview) -> Vec<&String> {
         .collect()
 }
 
-pub(crate) fn grow(DiskView { volume, size_bytes, .. }: &DiskView) -> WebUiAction {
-    let request = format!("POST /v1/volumes/{volume}/grow");
-    let command = format!("volume grow {volume}");
-    WebUiAction::new("Grow", format!("Grow {volume}"), request, command)
-        .about("A volume never shrinks. The guest has to grow its partitions itself.")
-        .field("New size", "size_bytes", " --size ", FormInputKind::Size { unit: 1, value: Some(*size_bytes) })
+/// By default, the new volume gets its replicas where the first disk has them.
+pub(crate) fn add_disk(overview: &ClusterOverview, vm: &VmView) -> WebUiAction {
+    let name = &vm.name;
+    let first = vm.disks.first().and_then(|disk| overview.volume(&disk.volume));
+    let replicas = first.into_iter().flat_map(|volume| &volume.replicas);
+    let pools: Vec<_> = replicas.filter(|replica| replica.in_sync).map(|replica| replica.place.as_str()).collect();
+    let is_free = |new: &String| overview.volume(new).is_none();
+    let proposed = (2..).map(|number| format!("{name:.30}-disk{number}")).find(is_free).unwrap_or_default();
+
+    let action = WebUiAction::new(
+        "Add disk",
+        format!("Add a disk to {name}"),
+        "POST /v1/volumes".into(),
+        "volume create".into(),
+    )
+    .about(format!("The new volume is then attached, as by `pollux volume attach VOLUME --vm {name}`."))
+    .body(json!({ "vm": name }))
+    .field("Name of the volume", "name", " ", FormInputKind::Name(proposed))
+    .field("Size", "size_bytes", " --size ", FormInputKind::Size { unit: 1, value: Some(NEW_DISK_BYTES) })
+    .flow("addDisk");
+    with_pools(action, overview, "automatic", &pools)
 }
 
-/// The new volume gets its replicas where the first disk has them. `None`: there is no such disk.
-pub(crate) fn add_disk(overview: &ClusterOverview, vm: &VmView) -> Option<WebUiAction> {
-    let name = &vm.name;
-    let first = &vm.disks.first()?.volume;
-    let first = overview.volumes.iter().find(|volume| volume.name == *first)?;
-    let pools: Vec<_> =
-        first.replicas.iter().filter(|replica| replica.in_sync).map(|replica| replica.place.as_str()).take(3).collect();
-    let is_free = |new: &String| overview.volumes.iter().all(|volume| volume.name != *new);
-    let proposed = (2..).map(|number| format!("{name:.30}-disk{number}")).find(is_free)?;
-
-    let pool_flags: String = pools.iter().map(|pool| format!(" --pool {pool}")).collect();
-    let command = format!("volume create{pool_flags}");
-    let action = WebUiAction::new("Add disk", format!("Add a disk to {name}"), "POST /v1/volumes".into(), command)
-        .about(format!("The new volume is then attached, as by `pollux volume attach VOLUME --vm {name}`."))
-        .body(json!({ "pools": pools, "vm": name }))
-        .field("Name of the volume", "name", " ", FormInputKind::Name(proposed))
-        .field("Size", "size_bytes", " --size ", FormInputKind::Size { unit: 1, value: Some(32 << 30) });
-    Some(action.flow("addDisk"))
+/// `None`: every volume is in use.
+pub(crate) fn attach_disk(overview: &ClusterOverview, VmView { name, .. }: &VmView) -> Option<WebUiAction> {
+    let free = free_volumes(overview);
+    if free.is_empty() {
+        return None;
+    }
+    let request = "POST /v1/volumes/{volume}/attach".into();
+    let action =
+        WebUiAction::new("Attach", format!("Attach a volume to {name}"), request, format!("volume attach --vm {name}"))
+            .body(json!({ "vm": name }))
+            .field("Volume", "volume", " ", FormInputKind::names(None, free))
+            .field("As its first disk", "boot", " --boot", FormInputKind::Check);
+    Some(action)
 }
 
 /// `None`: its drives are full.
@@ -93,9 +105,71 @@ pub(crate) fn eject(VmView { name, .. }: &VmView, IsoView { volume, .. }: &IsoVi
 pub(crate) fn add_nic(overview: &ClusterOverview, VmView { name, .. }: &VmView) -> WebUiAction {
     let request = format!("POST /v1/vms/{name}/nics");
     let command = format!("vm nic add {name}");
-    WebUiAction::new("Add", format!("Add a NIC to {name}"), request, command)
-        .field("Bridge", "bridge", " ", FormInputKind::names(None, bridges(overview)))
-        .field(VLAN, "vlan", ",vlan=", FormInputKind::Count(None))
+    let action = WebUiAction::new("Add", format!("Add a NIC to {name}"), request, command);
+    with_nic_fields(action.fixed(" "), overview, "", &CreateNic::default())
+}
+
+/// Changes NIC number `index` of `nics`, which are those of the next start. The request names them all.
+pub(crate) fn edit_nic(
+    overview: &ClusterOverview,
+    VmView { name, .. }: &VmView,
+    nics: &[CreateNic],
+    index: usize,
+) -> WebUiAction {
+    let edited = &nics[index];
+    let mac = edited.mac.as_deref().unwrap_or_default();
+    let mut body = json!({ "nics": nics });
+    body["nics"][index] = json!({ "mac": mac });
+    let before: String = nics[..index].iter().map(nic_argument).collect();
+    let after: String = nics[index + 1..].iter().map(nic_argument).collect();
+
+    let command = format!("vm set {name}{before} --nic");
+    let action = WebUiAction::new("Edit", format!("Change NIC {mac}"), format!("POST /v1/vms/{name}/set"), command)
+        .about("The change applies at the next start. For a running guest, remove the NIC and add another.")
+        .submit("Save")
+        .body(body);
+    with_nic_fields(action.fixed(" "), overview, &format!("nics.{index}."), edited).fixed(&format!(",mac={mac}{after}"))
+}
+
+/// The fields of a NIC at `prefix` in the body, which start out with the values of `nic`.
+fn with_nic_fields(action: WebUiAction, overview: &ClusterOverview, prefix: &str, nic: &CreateNic) -> WebUiAction {
+    let name = |field: &str| format!("{prefix}{field}");
+    let mut bridges = FormInputKind::names(None, bridges(overview));
+    if !nic.bridge.is_empty() {
+        bridges = bridges.preselect(&nic.bridge);
+    }
+    let trunk = FormInputKind::Setting(nic.trunk.clone().unwrap_or_default());
+    let trunk = FormField::new("VLANs that the guest tags itself", &name("trunk"), ",trunk=", trunk);
+    let model = nic.model.map_or("virtio", model_name);
+    action
+        .field("Bridge", &name("bridge"), "", bridges)
+        .with(
+            FormField::new(VLAN, &name("vlan"), ",vlan=", FormInputKind::count_limit(nic.vlan.map(u64::from)))
+                .optional(),
+        )
+        .with(
+            FormField::new("MTU", &name("mtu"), ",mtu=", FormInputKind::count_limit(nic.mtu.map(u64::from))).optional(),
+        )
+        .with(trunk.example("10-30,40").optional())
+        .field("Model", &name("model"), ",model=", FormInputKind::one_of(&["virtio", "e1000e"], model))
+}
+
+const fn model_name(model: NicModel) -> &'static str {
+    match model {
+        NicModel::Virtio => "virtio",
+        NicModel::E1000e => "e1000e",
+    }
+}
+
+fn nic_argument(CreateNic { bridge, mac, mtu, vlan, trunk, model }: &CreateNic) -> String {
+    let options = [
+        mac.as_ref().map(|mac| format!(",mac={mac}")),
+        mtu.map(|mtu| format!(",mtu={mtu}")),
+        vlan.map(|vlan| format!(",vlan={vlan}")),
+        trunk.as_ref().map(|trunk| format!(",trunk={trunk}")),
+        model.map(|model| format!(",model={}", model_name(model))),
+    ];
+    format!(" --nic {bridge}{}", options.into_iter().flatten().collect::<String>())
 }
 
 pub(crate) fn remove_nic(VmView { name, .. }: &VmView, NicView { mac, .. }: &NicView) -> WebUiAction {

@@ -2,7 +2,10 @@
 
 use pollux_api::NodeView;
 
-use crate::action_dialog::{FormInputKind, WebUiAction};
+use crate::{
+    action_dialog::WebUiAction,
+    form_field::{FormField, FormInputKind},
+};
 
 /// Drain or undrain.
 pub(crate) fn drain(NodeView { name, drain, .. }: &NodeView) -> WebUiAction {
@@ -25,6 +28,10 @@ pub(crate) fn add_pool(hosts: &[&NodeView]) -> WebUiAction {
         .about("A pool stores VM disks. With pools on two or more hosts, each new disk gets two replicas.")
         .field("Host", "node", " ", FormInputKind::names(None, hosts.iter().map(|node| &node.name)))
         .field("Name", "name", ":", FormInputKind::Name("main".into()))
-        .field_with_hint("Path on that host", path, "path", " ", FormInputKind::Text { required: true })
+        .with(
+            FormField::new("Path on that host", "path", " ", FormInputKind::Text { required: true })
+                .hint(path)
+                .example("/srv/pollux"),
+        )
         .for_admins()
 }

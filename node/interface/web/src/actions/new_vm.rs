@@ -5,17 +5,19 @@ use serde_json::json;
 
 use super::{
     devices::{VLAN, bridges, free_volumes},
+    pool_fields::with_pools,
     vm::PROTECTIONS,
 };
 use crate::{
-    action_dialog::{FormInputKind, FormPreset, WebUiAction},
+    action_dialog::WebUiAction,
     cluster_view_model::ClusterOverview,
+    form_field::{FormInputKind, FormPreset},
 };
 
 const IMAGE: &str = "An installer (.iso), or the disk of a machine in one file (.qcow2, .vmdk, .vhdx, .vdi, .ova, \
-                     .raw and others), which may be compressed. A cloud image has no password: add it with `pollux \
-                     image add`, and it gets your SSH key.";
-const IMAGE_EXTENSIONS: &str =
+                     .raw and others), which may be compressed. A cloud image has no password: use Add image on \
+                     the Storage page, and its VMs get your SSH key.";
+pub(super) const IMAGE_EXTENSIONS: &str =
     ".iso,.qcow2,.qcow,.qed,.vmdk,.vhd,.vhdx,.vdi,.hds,.raw,.img,.ova,.tar,.tgz,.gz,.xz,.zst,.bz2";
 const DISK: &str = "Default: 32 GiB (Windows: 64 GiB), or the size of the image.";
 const CLOUD_INIT: &str = "For cloud-init in a cloud image, which has no password.";
@@ -58,6 +60,7 @@ pub(crate) fn from_image(overview: &ClusterOverview) -> Option<WebUiAction> {
         WebUiAction::new("New VM from image", "New VM from an image".into(), "POST /v1/vms".into(), "vm create".into())
             .submit("Create and start")
             .flow("fromImage")
+            .route("POST /v1/images/{name}/vms")
             .field("Name", "vm.name", " ", FormInputKind::Name(String::new()))
             .field("Image", "", "", FormInputKind::Preset(overview.images.iter().map(preset).collect()))
             .field("System", "", "", systems("As the template, or else BIOS"))
@@ -67,7 +70,7 @@ pub(crate) fn from_image(overview: &ClusterOverview) -> Option<WebUiAction> {
                 "SSH public key",
                 CLOUD_INIT,
                 "cloud_init.ssh_keys.0",
-                " --ssh-key ",
+                " --ssh-key /dev/fd/3 3<<< ",
                 FormInputKind::Text { required: false },
             )
             .field_with_hint(
@@ -80,7 +83,7 @@ pub(crate) fn from_image(overview: &ClusterOverview) -> Option<WebUiAction> {
             .field(
                 "User data for cloud-init",
                 "cloud_init.user_data",
-                " --user-data /dev/stdin <<< ",
+                " --cloud-init /dev/stdin <<< ",
                 FormInputKind::Lines(String::new()),
             );
     Some(with_placement(overview, action, "as the template, or else none"))
@@ -90,21 +93,18 @@ fn with_placement(overview: &ClusterOverview, action: WebUiAction, no_network: &
     let networks = bridges(overview).into_iter().map(|bridge| (bridge.clone(), bridge.clone()));
     let networks = networks.chain([(String::new(), no_network.into())]).collect();
     let hosts = FormInputKind::names(Some("automatic"), overview.schedulable_hosts().map(|node| &node.name));
-    let pools: Vec<_> = overview.pools.iter().map(|pool| &pool.place).collect();
-    action
+    let action = action
         .field_with_hint("Disk", DISK, "disk_bytes", " --disk-size ", FormInputKind::Size { unit: 1, value: None })
         .field("If its host dies", "", "", protections(overview))
         .field("Network", "vm.nics.0.bridge", " --nic ", FormInputKind::Choice(networks))
         .field(VLAN, "vm.nics.0.vlan", ",vlan=", FormInputKind::Count(None))
-        .field("Host", "vm.node", " --node ", hosts)
-        .field("Pool", "pool", " --pool ", FormInputKind::names(Some("automatic"), pools.iter().copied()))
-        .field(
-            "Pool of the second replica",
-            "second_pool",
-            " --pool ",
-            FormInputKind::names(Some("automatic, or none"), pools),
-        )
-        .field("Tags", "vm.tags", " --tag ", FormInputKind::Words(String::new()))
+        .field("Host", "vm.node", " --node ", hosts);
+    with_pools(action, overview, "automatic", &[]).field(
+        "Tags",
+        "vm.tags",
+        " --tag ",
+        FormInputKind::Words(String::new()),
+    )
 }
 
 fn systems(default: &str) -> FormInputKind {

@@ -4,10 +4,7 @@ use pollux_api::{ReplicaView, SnapshotView, VmOwnershipPhaseView, VmView};
 use pollux_display::units::default_snapshot_name;
 use serde_json::json;
 
-use crate::{
-    action_dialog::{FormInputKind, WebUiAction},
-    cluster_view_model::ClusterOverview,
-};
+use crate::{action_dialog::WebUiAction, cluster_view_model::ClusterOverview, form_field::FormInputKind};
 
 /// Why no snapshot of this VM can be taken, if its pools are known to prevent that.
 pub(crate) fn blocker(overview: &ClusterOverview, vm: &VmView) -> Option<String> {
@@ -18,8 +15,8 @@ pub(crate) fn blocker(overview: &ClusterOverview, vm: &VmView) -> Option<String>
     let is_disk = |name: &String| vm.disks.iter().any(|disk| disk.volume == *name);
     let name = &volumes.find(|volume| is_disk(&volume.name) && volume.replicas.iter().all(cannot_snapshot))?.name;
     Some(format!(
-        "Snapshots need a pool on XFS or btrfs, and volume {name} has no replica in one. Move one there with `pollux \
-         volume move {name}`, or back the VM up instead."
+        "Snapshots need a pool on XFS or btrfs, and volume {name} has no replica in one. Move one there, or \
+         back the VM up or clone it instead."
     ))
 }
 

@@ -2,7 +2,10 @@
 
 use pollux_api::{UserRole, UserView, request_codec::segment};
 
-use crate::action_dialog::{FormInputKind, WebUiAction};
+use crate::{
+    action_dialog::WebUiAction,
+    form_field::{FormField, FormInputKind},
+};
 
 const TAGS: &str = "Empty: all VMs. What the user creates gets the first tag.";
 const NETWORKS: &str = "Such as `br0` or `br0,vlan=20-29`, separated by spaces. Empty: all.";
@@ -34,18 +37,12 @@ pub(crate) fn for_user(user: &UserView) -> Vec<WebUiAction> {
 }
 
 fn with_rights(action: WebUiAction, role: UserRole, tags: &[String], networks: &[String]) -> WebUiAction {
-    // The given role comes first, so that it is preselected.
-    let others = [UserRole::Viewer, UserRole::Operator, UserRole::Admin].into_iter().filter(|other| *other != role);
-    let roles = [role].into_iter().chain(others).map(|role| (role.to_string(), role.to_string())).collect();
+    let tags = FormField::new("Only VMs with these tags", "tags", " --tag ", FormInputKind::Words(tags.join(" ")));
+    let networks =
+        FormField::new("Only these networks", "networks", " --net ", FormInputKind::Words(networks.join(" ")));
     action
         .for_admins()
-        .field("Role", "role", " --role ", FormInputKind::Choice(roles))
-        .field_with_hint("Only VMs with these tags", TAGS, "tags", " --tag ", FormInputKind::Words(tags.join(" ")))
-        .field_with_hint(
-            "Only these networks",
-            NETWORKS,
-            "networks",
-            " --net ",
-            FormInputKind::Words(networks.join(" ")),
-        )
+        .field("Role", "role", " --role ", FormInputKind::one_of(&["viewer", "operator", "admin"], &role.to_string()))
+        .with(tags.hint(TAGS).if_emptied(" --all-vms"))
+        .with(networks.hint(NETWORKS).if_emptied(" --all-networks"))
 }

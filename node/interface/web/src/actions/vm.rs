@@ -3,9 +3,11 @@
 use pollux_api::{Desired, NodeView, Protection, VmOwnershipPhaseView, VmView};
 use serde_json::json;
 
+use super::pool_fields::with_pools;
 use crate::{
-    action_dialog::{FormInputKind, FormPreset, WebUiAction},
+    action_dialog::WebUiAction,
     cluster_view_model::ClusterOverview,
+    form_field::{FormInputKind, FormPreset},
 };
 
 pub(super) const FORCE: &str = "Cut the power. Data that the guest has not written yet is lost";
@@ -18,11 +20,27 @@ pub(super) const PROTECTIONS: [(Protection, &str, &str); 3] = [
 ];
 
 /// A verb that has the same name in the API and on the command line.
-fn verb(vm: &VmView, label: &'static str, verb: &str) -> WebUiAction {
+pub(super) fn verb(vm: &VmView, label: &'static str, verb: &str) -> WebUiAction {
     let name = &vm.name;
     let request = format!("POST /v1/vms/{name}/{verb}");
     let command = format!("vm {verb} {name}");
     WebUiAction::new(label, format!("{label} {name}"), request, command)
+}
+
+/// True if it is stopped, and nobody has asked for its start.
+pub(crate) fn is_at_rest(vm: &VmView) -> bool {
+    vm.desired != Desired::Running && vm.phase == VmOwnershipPhaseView::Stopped
+}
+
+/// Start or stop, for a row of a table. A choice of hosts in each row would make the page too large.
+pub(crate) fn power_switch(vm: &VmView) -> WebUiAction {
+    if !is_at_rest(vm) {
+        return stop(vm);
+    }
+    verb(vm, "Start", "start")
+        .about(format!("It starts on {}, or on another host if that one is down or drained.", vm.home))
+        .body(json!({ "any_node": true }))
+        .fixed(" --any-node")
 }
 
 /// The actions that apply in the VM's current state.
@@ -31,7 +49,7 @@ pub(crate) fn all(overview: &ClusterOverview, vm: &VmView) -> Vec<WebUiAction> {
     let is_off = vm.phase == VmOwnershipPhaseView::Stopped;
     let host = vm.node.as_ref().unwrap_or(&vm.home);
     let others: Vec<_> = overview.schedulable_hosts().map(|node| &node.name).filter(|node| *node != host).collect();
-    let is_at_rest = !is_wanted && is_off;
+    let is_at_rest = is_at_rest(vm);
 
     let mut actions = Vec::new();
     if is_at_rest {
@@ -49,9 +67,12 @@ pub(crate) fn all(overview: &ClusterOverview, vm: &VmView) -> Vec<WebUiAction> {
     if vm.secondary.as_ref().is_some_and(|secondary| secondary.protects) {
         actions.push(fail_over(vm));
     }
-    actions.push(change(vm));
     actions.extend(super::backups::back_up(overview, vm));
+    actions.push(clone(overview, vm));
     if is_at_rest {
+        if !vm.disks.is_empty() {
+            actions.push(make_template(vm));
+        }
         actions.push(delete(vm));
     }
     actions
@@ -115,23 +136,33 @@ fn fail_over(vm: &VmView) -> WebUiAction {
     WebUiAction::new("Test failover", format!("Test the failover of {name}"), request, command).about(about)
 }
 
-fn change(vm: &VmView) -> WebUiAction {
-    let next = vm.pending_changes().cloned().unwrap_or_default();
-    let vcpus = next.vcpus.unwrap_or(vm.vcpus);
-    let memory = next.memory_mib.unwrap_or(vm.memory_mib);
-    let action = verb(vm, "Change", "set")
-        .about("The changes apply at the next start.")
-        .field("vCPUs", "vcpus", " --vcpus ", FormInputKind::Count(Some(vcpus.into())))
-        .field("Memory", "memory_mib", " --memory ", FormInputKind::Size { unit: 1 << 20, value: Some(memory) });
-    if next.screen.unwrap_or(vm.screen) {
-        return action;
-    }
-    action.field("Add a screen and CD-ROM drives", "screen", " --screen yes", FormInputKind::Check)
+fn clone(overview: &ClusterOverview, vm: &VmView) -> WebUiAction {
+    let is_free = |name: &String| overview.vm(name).is_none();
+    let proposed = (2..).map(|number| format!("{:.24}-{number}", vm.name)).find(is_free).unwrap_or_default();
+    let action = verb(vm, "Clone", "clone")
+        .about(
+            "The new VM has these settings, new MAC addresses, and the disks as they are now. It is not started. Unless \
+             cloud-init has set the guest up, it keeps the original's host name and static addresses.",
+        )
+        .field("Name of the new VM", "to", " ", FormInputKind::Name(proposed))
+        .flow("job")
+        .then_open("/vms/{to}");
+    with_pools(action, overview, "as the original", &[])
+}
+
+fn make_template(VmView { name, .. }: &VmView) -> WebUiAction {
+    let command = format!("image add --vm {name}");
+    WebUiAction::new("Make template", format!("Turn {name} into a template"), "POST /v1/images".into(), command)
+        .about("Its disks become read-only, and the VM no longer exists. To keep it, make the template from a clone.")
+        .body(json!({ "vm": name }))
+        .field("Name of the template", "name", " ", FormInputKind::Name(name.clone()))
+        .destructive(name)
+        .then_open("/storage#images")
 }
 
 pub(crate) fn annotate(vm: &VmView) -> WebUiAction {
     let no_words = || FormInputKind::Words(String::new());
-    let mut action = verb(vm, "Edit", "set").submit("Save").field("Add tags", "add_tags", " --add-tag ", no_words());
+    let mut action = verb(vm, "Edit", "set").only_changes().field("Add tags", "add_tags", " --add-tag ", no_words());
     if !vm.tags.is_empty() {
         action = action.field("Remove tags", "remove_tags", " --remove-tag ", no_words());
     }
@@ -148,13 +179,13 @@ fn delete(vm: &VmView) -> WebUiAction {
         format!("All data on {} is deleted with it", volumes.join(", "))
     };
     let about = format!(
-        "{loss}. `pollux vm undelete` can usually bring it back for a day, unless its space is needed earlier. To keep \
-         the volumes, use `pollux vm delete {name}`."
+        "{loss}. It stays in the recycle bin for a day, unless its space is needed earlier. To keep a volume, detach \
+         it first."
     );
     WebUiAction::new("Delete", format!("Delete {name}"), request, format!("vm delete {name} --volumes"))
         .about(about)
         .destructive(name)
-        .flow("leave")
+        .then_open("/vms")
 }
 
 pub(crate) fn ctrl_alt_del(VmView { name, .. }: &VmView) -> WebUiAction {
