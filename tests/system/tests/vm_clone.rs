@@ -121,6 +121,13 @@ fn interrupted_clone_leaves_nothing_and_starts_over_after_a_restart() {
     wait_names("volume", &["data"]);
 
     begin_copy();
+    let _ = cluster.run("n2", "vm start web").code(exit::OK);
+    wait_names("volume", &["data"]);
+    let events = cluster.run("n2", "events").json::<Value>().to_string();
+    assert!(events.contains("the VM was started meanwhile"), "{events}");
+    let _ = cluster.run("n2", "vm stop web --force").code(exit::OK);
+
+    begin_copy();
     cluster.restart("n1");
     wait_names("vm", &["twin", "web"]);
     assert!(content(&cluster, "twin-data") == content(&cluster, "data"));

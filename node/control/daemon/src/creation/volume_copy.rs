@@ -11,7 +11,7 @@ use std::{ops::Range, time::Duration};
 
 use futures::future::select_all;
 use pollux_api::{ApiError, ErrorCode};
-use pollux_disk::{BlockBackend as _, ReadSegment};
+use pollux_disk::{BlockBackend as _, DiskError, ReadSegment};
 use pollux_image::{DiskCopyWriter, DiskDigest, ImageConvertProgress, data_pieces, verify_received};
 use pollux_pools::HeldIdleVolume;
 use pollux_state::{
@@ -60,7 +60,7 @@ impl Source<'_> {
             Self::Running(view) => view.read(range).await.map_err(|error| view_error(&error)),
             Self::Stopped(hold) => {
                 let bytes = u32::try_from(range.end - range.start).unwrap_or(READ_BYTES);
-                pollux_disk::read(hold.disk(), range.start, bytes).await.map_err(|error| convert_error(error.into()))
+                pollux_disk::read(hold.disk(), range.start, bytes).await.map_err(held_read_error)
             }
         }
     }
@@ -227,6 +227,14 @@ impl CreationService {
 
 fn try_again(message: String) -> ApiError {
     ApiError::new(ErrorCode::ConcurrentModification, message).hint("nothing was kept; try again")
+}
+
+/// The start of a VM takes its volumes from whoever holds them.
+fn held_read_error(error: DiskError) -> ApiError {
+    if matches!(error, DiskError::Fenced) {
+        return try_again("the VM was started meanwhile".to_owned());
+    }
+    convert_error(error.into())
 }
 
 fn view_error(error: &PointInTimeError) -> ApiError {
