@@ -15,7 +15,9 @@ use pollux_state::{
     node::Node,
 };
 
-use crate::{access::https_ca, api_errors::refusal_error, peers::rpc::ask, services::AccessService};
+use crate::{
+    access::https_ca, api_errors::refusal_error, cluster_handle::DownNodes, peers::rpc::ask, services::AccessService,
+};
 
 pub(super) const fn role_from_api(role: UserRole) -> AccessRole {
     match role {
@@ -67,7 +69,8 @@ impl Users for AccessService {
     /// Tells a client how to reach the cluster: each host's HTTPS address, and the CA certificate to trust.
     async fn access(&self) -> Result<RemoteAccessView, ApiError> {
         let state = self.cluster.applied();
-        let mut ports = join_all(state.hosts().map(|node| self.https_endpoint(&state, node))).await;
+        let down = self.cluster.down_nodes().await;
+        let mut ports = join_all(state.hosts().map(|node| self.https_endpoint(&state, node, &down))).await;
         ports.sort_by(|one, other| one.node.cmp(&other.node));
         // The certificate is empty until the cluster first needs it.
         let authority = Some(&state.access.ca_certificate[..]).filter(|certificate| !certificate.is_empty());
@@ -147,10 +150,10 @@ impl AccessService {
     }
 
     /// The URL of a node's HTTPS API or, in `shut`, the reason why it has none.
-    async fn https_endpoint(&self, state: &ClusterState, node: &Node) -> HttpsEndpointView {
+    async fn https_endpoint(&self, state: &ClusterState, node: &Node, down: &DownNodes) -> HttpsEndpointView {
         let (address, shut) = match state.level {
             ..USERS_SINCE => (None, Some("some nodes run a version that does not support users".to_owned())),
-            _ => match self.peers.query(node.id, ask::HttpsAddress).await {
+            _ => match self.peers.query_unless_down(node.id, down, ask::HttpsAddress).await {
                 Some(Ok(address)) => (Some(address), None),
                 Some(Err(error)) => (None, Some(error.0)),
                 None => (None, Some("the node does not respond".to_owned())),

@@ -27,7 +27,7 @@ use pollux_wire::{
 use tokio::time::Instant;
 
 use crate::{
-    cluster_handle::ClusterHandle,
+    cluster_handle::{ClusterHandle, DownNodes},
     peers::rpc::{
         HotplugAction, InjectFaultRpcRequest, RpcMethod, RpcRequest, RpcRetryPolicy, SnapshotOutcome,
         SnapshotVolumesRpcRequest, ask,
@@ -86,6 +86,16 @@ impl PeerClient {
     /// Queries `node`, which may be this one; `None` if it does not respond in time.
     pub(crate) async fn query<Q: RpcMethod>(&self, node: NodeId, request: Q) -> Option<Q::Response> {
         serde_json::from_slice(&self.try_send(node, request.into_request()).await?).ok()
+    }
+
+    /// The same, without waiting for a node that is known to be down: lists must be quick during an outage.
+    pub(crate) async fn query_unless_down<Q: RpcMethod>(
+        &self,
+        node: NodeId,
+        down: &DownNodes,
+        request: Q,
+    ) -> Option<Q::Response> {
+        if down.contains(&node) { None } else { self.query(node, request).await }
     }
 
     /// Sends a fallible query to the node that runs a VM.

@@ -61,7 +61,8 @@ impl VolumeService {
     pub(crate) async fn pools(&self) -> Result<Vec<PoolView>, ApiError> {
         let state = self.cluster.applied();
         let nodes: BTreeSet<NodeId> = state.pools.values().map(|pool| pool.node).collect();
-        let queries = nodes.iter().map(|node| self.peers.query(*node, ask::Pools));
+        let down = self.cluster.down_nodes().await;
+        let queries = nodes.iter().map(|node| self.peers.query_unless_down(*node, &down, ask::Pools));
         let replies = futures::future::join_all(queries).await;
         let reports: BTreeMap<NodeId, _> = nodes.iter().copied().zip(replies).collect();
 
