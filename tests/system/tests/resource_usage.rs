@@ -69,7 +69,9 @@ fn history_names_the_slow_part_and_outlives_its_host() {
     let cluster = TestCluster::start(3);
     let (guest, _) = cluster.boot_with_volume("64M", &["n1", "n2"]);
     let _ = cluster.run("n3", "vm protect web restart").code(exit::OK);
-    guest.shell("(while :; do dd if=/dev/zero of=/dev/vda bs=4k count=1000 oflag=direct; done) > /dev/null 2>&1 &");
+    // Zeros would not reach the disks.
+    guest.shell("dd if=/dev/urandom of=/data bs=4k count=200");
+    guest.shell("(while :; do dd if=/data of=/dev/vda bs=4k oflag=direct; done) > /dev/null 2>&1 &");
 
     for (fault, cause) in [("n1 io-slow", "local-disk"), ("n2 io-slow", "replica"), ("n2 slow", "link")] {
         cluster.wait_healthy();

@@ -25,6 +25,14 @@ pub(crate) fn iso(cluster: &TestCluster, name: &str) -> String {
 /// Opens, fills in and submits a dialog. Returns the command it shows, which [`crate::web_ui_commands`] checks.
 #[track_caller]
 pub(crate) fn submit_dialog(browser: &WebDriverBrowser, button: &str, fields: &[(&str, &str)]) -> String {
+    let command = send_dialog(browser, button, fields);
+    browser.wait_for("!document.querySelector('dialog')");
+    command
+}
+
+/// The same for a dialog that stays open to show its result.
+#[track_caller]
+pub(crate) fn send_dialog(browser: &WebDriverBrowser, button: &str, fields: &[(&str, &str)]) -> String {
     if button.starts_with('/') {
         browser.click(button)
     } else {
@@ -35,7 +43,6 @@ pub(crate) fn submit_dialog(browser: &WebDriverBrowser, button: &str, fields: &[
     let command = browser.eval("document.querySelector('.command code').textContent");
     let command = command.as_str().expect("it is text");
     browser.click("//button[not(@type)]");
-    browser.wait_for("!document.querySelector('dialog')");
     command.to_owned()
 }
 

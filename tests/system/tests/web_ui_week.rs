@@ -9,7 +9,7 @@ use pollux_system_tests::{
 };
 use serde_json::{Value, json};
 
-use crate::web_ui::{iso, submit_dialog};
+use crate::web_ui::{iso, send_dialog, submit_dialog};
 
 /// Text that would run a script, or end an attribute, if a page took it for HTML.
 const HOSTILE: &str = r#""><img src=x onerror=alert(1)><b>bold</b>"#;
@@ -139,7 +139,9 @@ impl Administrator<'_> {
     fn restore(&self) {
         self.find("web", "/vms/web");
         self.browser.click("//a[.='List and restore']");
-        self.submit("Restore as a copy", &[("Name of the new VM", "copy")]);
+        send_dialog(&self.browser, "Restore as a copy", &[("Name of the new VM", "copy")]);
+        self.browser.wait_for_text("backups have no ISOs");
+        self.browser.click("//a[.='Open copy']");
         self.wait_for_page("/vms/copy");
         self.submit("Rename", &[("New name", "web-old")]);
         self.wait_for_page("/vms/web-old");
@@ -155,7 +157,8 @@ impl Administrator<'_> {
         self.submit("Stop", &[("Cut the power", "yes")]);
         self.browser.wait_for_text("Make template");
         self.browser.open("/backups/web");
-        self.submit("Restore", &[("Type web", "web")]);
+        send_dialog(&self.browser, "Restore", &[("Type web", "web")]);
+        self.browser.click("//a[.='Open web']");
         self.wait_for_page("/vms/web");
         self.expect("vm show web", "/tags", &json!([]));
     }

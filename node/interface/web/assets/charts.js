@@ -50,9 +50,12 @@ const color = (name) => () => getComputedStyle(document.documentElement).getProp
 const localTime = (ms) => new Date(ms).toLocaleString([], { dateStyle: "medium", timeStyle: "medium" });
 
 /** The samples, with one of only a time wherever nothing was measured, which breaks the lines. */
-function withGaps({ samples, step_ms }) {
+function withGaps({ samples, step_ms, to }) {
+  const gapAfter = (sample) => ({ at: sample.at + step_ms, isGap: true });
+  // A gap at the end keeps old values, such as a dead host's, out of the legend.
+  const nextTime = (index) => samples[index + 1]?.at ?? to - step_ms;
   return samples.flatMap((sample, index) =>
-    sample.at - samples[index - 1]?.at > 2 * step_ms ? [{ at: sample.at - step_ms, isGap: true }, sample] : [sample],
+    nextTime(index) - sample.at > 2 * step_ms ? [sample, gapAfter(sample)] : [sample],
   );
 }
 

@@ -3,7 +3,7 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use pollux_api::{ApiError, ListQuery};
-use pollux_display::{natural_order::NaturalKey, units::now_ms};
+use pollux_display::{natural_order::naturally_sorted, units::now_ms};
 use pollux_http::{ApiBackend, caller, read};
 use tokio::{sync::Mutex, time::Instant};
 
@@ -79,7 +79,7 @@ impl OverviewCache {
         let (
             mut cluster,
             vms,
-            mut pools,
+            pools,
             volumes,
             snapshots,
             backup_jobs,
@@ -104,15 +104,14 @@ impl OverviewCache {
             backend.repositories(),
             backend.backup_tasks(),
         )?;
-        cluster.nodes.sort_by(|one, other| NaturalKey::of(&one.name).cmp(&NaturalKey::of(&other.name)));
-        pools.sort_by(|one, other| NaturalKey::of(&one.place).cmp(&NaturalKey::of(&other.place)));
+        cluster.nodes = naturally_sorted(&cluster.nodes, |node| &node.name);
         Ok(ClusterOverview {
             now: now_ms(),
             ttl_ms: overview_ttl_ms(cluster.nodes.len(), vms.len() + volumes.len()),
             cluster,
-            vms,
-            pools,
-            volumes,
+            vms: naturally_sorted(&vms, |vm| &vm.name),
+            pools: naturally_sorted(&pools, |pool| &pool.place),
+            volumes: naturally_sorted(&volumes, |volume| &volume.name),
             snapshots,
             backup_jobs,
             operations,

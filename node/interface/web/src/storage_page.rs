@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use pollux_api::{ImageKind, ImageView, PoolState, PoolView, VolumeHealth, VolumeView};
-use pollux_display::{natural_order::NaturalKey, units::bytes};
+use pollux_display::units::bytes;
 
 use crate::{
     action_dialog::buttons,
@@ -16,9 +16,8 @@ use crate::{
 pub(crate) fn page(ctx: PageRenderContext<'_>) -> Markup {
     let hosts: Vec<_> = ctx.schedulable_hosts().collect();
     let words = ctx.query.words();
-    let mut volumes: Vec<_> =
+    let volumes: Vec<_> =
         ctx.volumes.iter().filter(|volume| volume.image.is_none() && words.matches(|| search_text(volume))).collect();
-    volumes.sort_by_cached_key(|volume| NaturalKey::of(&volume.name));
     let (shown, pager) = ctx.query.page_of(&volumes);
     let volume_table = html! {
         (ctx.query.search_box("Filter volumes", &format!("{} found", count(volumes.len(), "volume"))))

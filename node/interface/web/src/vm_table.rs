@@ -15,7 +15,7 @@ use crate::{
     cluster_view_model::{ClusterOverview, PageRenderContext},
     tables::{vm_protection, vm_state},
     usage_charts::{CPU, MEMORY},
-    widgets::{self, Row, host_link, prose, table_with_headings, tags, vm_link},
+    widgets::{self, Row, count, host_link, prose, table_with_headings, tags, vm_link},
 };
 
 /// The last one has the buttons.
@@ -195,7 +195,7 @@ fn row(ctx: PageRenderContext<'_>, vm: &VmView, can_select: bool) -> Row<{ COLUM
         html! { (vm_state(&ctx, vm)) @if !reason.is_empty() { small { (prose(&reason)) } } },
         host_link(host(vm)),
         vm_protection(&ctx, vm),
-        html! { @if let Some(usage) = usage { (CPU.display(usage)) " of " } (vm.vcpus) },
+        html! { @if let Some(usage) = usage { (CPU.display(usage)) " of " } (count(vm.vcpus as usize, "vCPU")) },
         html! { @if let Some(usage) = usage { (MEMORY.display(usage)) " of " } (mib(vm.memory_mib)) },
         html! { @if !vm.disks.is_empty() { (bytes(disk_bytes(vm))) } },
         html! { (networks(vm)) @if let Some(address) = first_address { small { (address) } } },

@@ -36,8 +36,11 @@ pub(super) async fn reads(cluster: &LargeCluster<'_>, runs: u32) -> Result<Vec<F
 
     let pollux = cluster.workspace.programs.pollux.to_string_lossy();
     let header = format!("Authorization: Bearer {key}");
-    let curl =
-        vec!["curl", "--silent", "--show-error", "--fail", "--insecure", "--noproxy", "*", "--header", &header, &url];
+    let pages = ["/", "/vms", "/vms/guest-0000", "/storage", "/backups", "/parts/search?q=guest"];
+    let [first, vms, vm, storage, backups, search] = pages.map(|path| format!("{url}{path}"));
+    let curl = |url| {
+        vec!["curl", "--silent", "--show-error", "--fail", "--insecure", "--noproxy", "*", "--header", &header, url]
+    };
     let goal = Some(Goal::AtMost(1.0));
     // Each read has a name, a command, a text that its output must contain, and a goal.
     let reads = [
@@ -45,7 +48,12 @@ pub(super) async fn reads(cluster: &LargeCluster<'_>, runs: u32) -> Result<Vec<F
         ("volume list", vec![&*pollux, "volume", "list"], "guest-0000-data", None),
         ("cluster status", vec![&*pollux, "cluster", "status"], "h0", goal),
         ("top", vec![&*pollux, "top", "--once"], "guest-0000", None),
-        ("the web UI's first page", curl, "guest-0000", goal),
+        ("the web UI's first page", curl(&first), "guest-0000", goal),
+        ("its page of VMs", curl(&vms), "guest-0000", goal),
+        ("its page of one VM", curl(&vm), "guest-0000-data", goal),
+        ("its page of storage", curl(&storage), "guest-0000-data", goal),
+        ("its page of backups", curl(&backups), "guest-0000", goal),
+        ("its search", curl(&search), "guest-0000", goal),
     ];
 
     let mut figures = Vec::new();
