@@ -24,6 +24,7 @@ use crate::{
     collections::{Indexed, IndexedTable, Table},
     id::{NodeId, Owner, VmId},
     limits::BACKUP_CLOCK_SKEW_MS_MAX,
+    vm::Vm,
 };
 
 /// Identifies a repository in this cluster.
@@ -445,5 +446,13 @@ impl Backups {
     pub fn last_backup(&self, vm: VmId, repository: RepositoryId) -> Option<&BackupReport> {
         let tasks = self.tasks_of(Some(vm)).filter(|task| task.repository == repository);
         tasks.filter_map(BackupTask::report).max_by_key(|report| report.time)
+    }
+
+    /// The repository of a VM's newest backup, and the moment that it shows.
+    #[must_use]
+    pub fn newest_backup(&self, vm: &Vm) -> Option<(RepositoryId, UnixMs)> {
+        let reported = self.tasks_of(Some(vm.id)).filter_map(|task| Some((task.repository, task.report()?.time)));
+        let earlier = vm.backup_before_deletion.filter(|(repository, _)| self.repositories.contains_key(repository));
+        reported.chain(earlier).max_by_key(|(_, time)| *time)
     }
 }

@@ -162,6 +162,10 @@ pub const VM_CLONES_SINCE: u32 = 8;
 pub const DEFAULT_POOL_SINCE: u32 = 8;
 /// The old replica of a finished storage migration leaves the in-sync set without an event.
 pub const QUIET_MIGRATIONS_SINCE: u32 = 8;
+/// An undeleted VM remembers its last backup.
+pub const UNDELETED_BACKUPS_SINCE: u32 = 8;
+/// The event of a VM's change names only that change, and a new name.
+pub const EXACT_CHANGE_EVENTS_SINCE: u32 = 8;
 
 impl Command {
     /// The cluster level that this entry needs: the first at which every daemon understands it. The entry is refused

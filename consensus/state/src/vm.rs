@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 pub use self::spec::{VmSpec, VmSpecChange};
 use crate::{
     UnixMs,
+    backup::RepositoryId,
     failure_detector::DOWN_AFTER_MS,
     hot_add::{DimmSlots, VmSize},
     id::{Generation, MacAddr, NodeId, OpId, Owner, VmId, VolumeId},
@@ -507,6 +508,9 @@ pub struct Vm {
     /// The memory that its guest booted with, in MiB, if the VM has grown since.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boot_memory_mib: Option<u64>,
+    /// The repository and the time of its newest backup when it went to the recycle bin, which removes its tasks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup_before_deletion: Option<(RepositoryId, UnixMs)>,
 }
 
 /// A requested reboot.

@@ -131,6 +131,7 @@ fn guest(number: u64, home: NodeId, memory_mib: u64) -> Vm {
         placement: Default::default(),
         next_spec: None,
         pending_reboot: None,
+        backup_before_deletion: None,
         takeover: None,
         successor: None,
         unprotected_time: Default::default(),

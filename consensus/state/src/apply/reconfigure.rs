@@ -1,12 +1,12 @@
 //! Reconfigures and reboots VMs, and renames volumes.
 
-use alloc::{boxed::Box, format, vec::Vec};
+use alloc::{boxed::Box, format, string::String, vec::Vec};
 
 use super::{ApplyResult, EventSubject, LogEntryApplier, volume_snapshots::check_writable};
 use crate::{
     apply::lookup::VmTerm,
     command::{ApplyOutcome, Refusal},
-    feature_level::{LOCKSTEP_TPM_SINCE, OWN_VOLUMES_SINCE},
+    feature_level::{EXACT_CHANGE_EVENTS_SINCE, LOCKSTEP_TPM_SINCE, OWN_VOLUMES_SINCE},
     id::{Generation, Incarnation, VmId, VolumeId},
     text_sanitizing::list,
     validation::check_name,
@@ -33,6 +33,7 @@ impl LogEntryApplier<'_> {
         self.check_reconfiguration(vm, change, &next, new_protection)?;
 
         let old = vm.spec.clone();
+        let event = self.describe_change(vm, &now, &next);
         let runs = vm.phase.owner().is_some();
         // The volumes that were created with the VM are recognized by its name, so that link is recorded first.
         if next.name != old.name {
@@ -44,7 +45,6 @@ impl LogEntryApplier<'_> {
             self.reassign_disks(id, disks);
         }
 
-        let changed = list(old.changed_settings(&next));
         let vm = self.vm_mut(id)?;
         if let Some(placement) = &change.placement {
             vm.placement.clone_from(placement);
@@ -56,14 +56,31 @@ impl LogEntryApplier<'_> {
             vm.spec = next;
         }
 
-        if !changed.is_empty() {
-            let later = if vm.next_spec.is_some() { ", partly effective at its next start" } else { "" };
-            self.record_event(EventSubject::vm(id), format!("VM {} was changed{later}: {changed}", old.name));
+        if let Some(text) = event {
+            self.record_event(EventSubject::vm(id), text);
         }
         match new_protection {
             Some(protection) => self.store_protection(id, protection, LockstepPolicy::default()),
             None => Ok(ApplyOutcome::Done),
         }
+    }
+
+    /// The event of a change that gives a running guest `now`, and its next start `next`. `None`: nothing changes.
+    fn describe_change(&self, vm: &Vm, now: &VmSpec, next: &VmSpec) -> Option<String> {
+        // Every node must record the same text, and older ones repeat the changes that still wait.
+        let is_exact = self.state.level >= EXACT_CHANGE_EVENTS_SINCE;
+        let before = vm.next_spec.as_deref().filter(|_| is_exact).unwrap_or(&vm.spec);
+        let changed = before.changed_settings(next);
+        if changed.is_empty() {
+            return None;
+        }
+
+        let waits = |setting: &&str| changed.contains(setting);
+        let is_deferred = if is_exact { now.changed_settings(next).iter().any(waits) } else { now != next };
+        let later = if is_deferred && vm.phase.owner().is_some() { ", partly effective at its next start" } else { "" };
+        let name = &vm.spec.name;
+        let renamed = if is_exact && next.name != *name { format!(", now {},", next.name) } else { String::new() };
+        Some(format!("VM {name}{renamed} was changed{later}: {}", list(changed)))
     }
 
     /// Checks `next`, the specification that the VM has once all of `change` is in effect.

@@ -5,6 +5,7 @@ use alloc::{collections::BTreeSet, format, string::ToString, vec::Vec};
 use super::{ApplyResult, EventSubject, LogEntryApplier, lookup::VmTerm};
 use crate::{
     command::{ApplyOutcome, RecycleBinCommand, Refusal},
+    feature_level::UNDELETED_BACKUPS_SINCE,
     id::{Generation, MacAddr, NodeId, PoolId, VmId, VolumeId},
     limits::{VMS_MAX, VOLUMES_MAX},
     recycle_bin::Deleted,
@@ -33,7 +34,10 @@ impl LogEntryApplier<'_> {
     }
 
     fn recycle_vm(&mut self, id: VmId) -> Result<(), Refusal> {
-        let object = self.vm(id)?.clone();
+        let mut object = self.vm(id)?.clone();
+        if self.state.level >= UNDELETED_BACKUPS_SINCE {
+            object.backup_before_deletion = self.state.backups.newest_backup(&object);
+        }
         self.delete_vm(id)?;
         self.state.recycle_bin.vms.insert(id, Deleted { at: self.proposal.at, object });
         Ok(())

@@ -57,6 +57,7 @@ impl LogEntryApplier<'_> {
             placement: AffinityRules::default(),
             next_spec: None,
             pending_reboot: None,
+            backup_before_deletion: None,
             takeover: None,
             successor: None,
             unprotected_time: Default::default(),

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    BackupCommand,
+    BackupCommand, RecycleBinCommand,
     backup::{
         BackupJobId, BackupJobSettings, BackupReport, BackupTask, BackupTaskId, BackupTaskResult, BackupWork,
         RecordedBackup, RepositoryId, RepositorySettings, RestoreTestSettings, SecretsId, VmSelection,
@@ -158,6 +158,23 @@ fn last_failure_and_last_success_are_kept() {
     cluster.run_newest_task(backed_up(4));
     assert_eq!(cluster.state.backups.last_backup(WEB, VAULT).map(|report| report.backup), Some(4));
     assert_eq!(cluster.state.backups.tasks.len(), 2, "the new backup, and its restore test in place of the old one");
+}
+
+#[test]
+fn undeleted_vm_remembers_its_last_backup() {
+    let mut cluster = with_job();
+    cluster.accept(N1, begin_run(1));
+    cluster.run_newest_task(backed_up(4));
+
+    // The second time, it has no task any more.
+    for _ in 0..2 {
+        cluster.accept(N1, RecycleBinCommand::RecycleVm { vm: WEB });
+        cluster.accept(
+            N1,
+            RecycleBinCommand::UndeleteVm { vm: WEB, name: "web".into(), home: N1, spare_macs: Vec::new() },
+        );
+        assert_eq!(cluster.state.backups.newest_backup(cluster.web()), Some((VAULT, NOON + 4)));
+    }
 }
 
 #[test]

@@ -633,6 +633,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
         pending_reboot,
         takeover,
         successor,
+        backup_before_deletion: Some((crate::backup::RepositoryId(u64::MAX), u64::MAX)),
         ..state.vms[&WEB].clone()
     };
     [(true, 0), (false, u64::MAX), (true, u64::MAX)]

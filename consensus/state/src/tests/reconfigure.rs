@@ -32,7 +32,10 @@ fn running_vm_changes_when_it_stops() {
     cluster
         .accept(N2, change_web(VmSpecChange { name: Some("www".into()), vcpus: Some(4), ..VmSpecChange::default() }));
     assert_eq!(cluster.web().spec, VmSpec { name: "www".into(), ..before.clone() }, "only its name is new");
-    assert_eq!(cluster.last_event(), "VM web was changed, partly effective at its next start: name, memory and vcpus");
+    assert_eq!(
+        cluster.last_event(),
+        "VM web, now www, was changed, partly effective at its next start: name and vcpus"
+    );
 
     // Neither a migration nor a kept guest applies the pending changes.
     let op = cluster.begin(N3, begin_migration(1, N2));

@@ -10,7 +10,6 @@ use pollux_replication::{EpochStats, MemoryVerifyProgress};
 use pollux_stamps::host_ms;
 use pollux_state::{
     ClusterState, ReplaceSecondaryReason, UnixMs,
-    backup::BackupTask,
     event::ClusterEvent,
     frozen_reason_texts::{is_not_converging, is_pool_full},
     id::{NodeId, VmId},
@@ -568,7 +567,7 @@ fn stop_cause(cause: &vm::VmStopCause) -> String {
 
 /// The moment that a VM's newest backup shows.
 pub(crate) fn last_backup_time(state: &ClusterState, vm: VmId) -> Option<UnixMs> {
-    state.backups.tasks_of(Some(vm)).filter_map(BackupTask::report).map(|report| report.time).max()
+    state.backups.newest_backup(state.vms.get(&vm)?).map(|(_, time)| time)
 }
 
 #[cfg(test)]
