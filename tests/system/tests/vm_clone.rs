@@ -115,6 +115,10 @@ fn interrupted_clone_leaves_nothing_and_starts_over_after_a_restart() {
     };
 
     begin_copy();
+    wait_for("the status to list the clone", SETTLE, || {
+        let status: Value = cluster.run("n2", "cluster status").try_json()?;
+        if status["transfers"][0]["original"] == "web" { Ok(()) } else { Err(status.to_string()) }
+    });
     let second = cluster.run("n2", "vm clone web third --pool n2:fast");
     second.assert_refused(exit::FAILED, &["being backed up, restored, cloned or migrated"]);
     let _ = cluster.run("n2", "vm stop web --force").code(exit::OK);
@@ -131,4 +135,23 @@ fn interrupted_clone_leaves_nothing_and_starts_over_after_a_restart() {
     cluster.restart("n1");
     wait_names("vm", &["twin", "web"]);
     assert!(content(&cluster, "twin-data") == content(&cluster, "data"));
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn clone_avoids_a_dead_host_and_keeps_its_redundancy() {
+    let cluster = TestCluster::start(3);
+    cluster.add_pools();
+    cluster.create_volume("data", "4M", &["n2", "n3"]);
+    let _ = cluster.run("n1", "vm create web --volume data --node n3 --no-start").code(exit::OK);
+    cluster.kill("n3");
+    wait_for("n3 to be down", SETTLE, || {
+        let status: Value = cluster.run("n1", "cluster status").try_json()?;
+        if status["nodes"][2]["health"] == "down" { Ok(()) } else { Err(status.to_string()) }
+    });
+
+    let _ = cluster.run("n1", "vm clone web twin").code(exit::OK);
+
+    assert_eq!(places(&cluster, "twin-data"), ["n2:fast", "n1:fast"]);
+    assert_eq!(cluster.run("n1", "vm show twin").json::<Value>()["home"], "n1");
 }

@@ -163,7 +163,7 @@ fn buttons_change_a_running_vm() {
     vm_has("/discs/1/volume", json!("disc-2nd"));
     submit("//tr[@id='disc-disc-2nd']//button", &[]);
     vm_has("/discs/1", Value::Null);
-    submit("Grow", &[("New size in MiB", "512")]);
+    submit("Grow", &[("New size in GiB", "0.5")]);
     vm_has("/disks/0/size_bytes", json!(512 << 20));
     submit("Change", &[("Memory in MiB", "128")]);
     submit("Restart", &[("Cut the power", "yes")]);

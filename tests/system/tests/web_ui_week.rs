@@ -1,11 +1,11 @@
-//! An administrator's week, in a real browser. The CLI only checks the results.
+//! An administrator's week, in a real browser. The CLI only checks the results, and plays a colleague.
 
 use std::fs;
 
 use pollux_system_tests::{
     SETTLE, TestCluster,
     browser::{ENTER, WebDriverBrowser},
-    wait_for,
+    exit, wait_for,
 };
 use serde_json::{Value, json};
 
@@ -29,6 +29,17 @@ impl Administrator<'_> {
     #[track_caller]
     fn submit_in(&self, id: &str, button: &str, fields: &[(&str, &str)]) {
         self.submit(&format!("//*[@id='{id}']//button[.='{button}']"), fields);
+    }
+
+    /// Opens the Edit dialog in the element with this ID, and saves it after a colleague has run a command.
+    #[track_caller]
+    fn edit_during(&self, colleagues_command: &str, id: &str, fields: &[(&str, &str)]) {
+        self.browser.click(&format!("//*[@id='{id}']//button[.='Edit']"));
+        self.browser.wait_for("document.querySelector('dialog')");
+        let _ = self.cluster.run("n1", colleagues_command).code(exit::OK);
+        fields.iter().for_each(|(label, value)| self.browser.fill(label, value));
+        self.browser.press("Save");
+        self.browser.wait_for("!document.querySelector('dialog')");
     }
 
     #[track_caller]
@@ -90,7 +101,8 @@ impl Administrator<'_> {
         self.submit_in("cards", "Edit", &[("VLAN, if any", "20")]);
         self.expect("vm show web", "/nics/0/vlan", &json!(20));
         self.browser.wait_for_text("VLAN 20");
-        self.submit_in("cards", "Edit", &[("VLAN, if any", "")]);
+        self.edit_during("vm nic add web br0,model=e1000e", "cards", &[("VLAN, if any", "")]);
+        self.expect("vm show web", "/nics/1/model", &json!("e1000e"));
         self.expect("vm show web", "/nics/0/vlan", &Value::Null);
 
         self.submit("Add disk", &[("Size", "0.015625"), ("Pool", "n3:slow"), ("Second replica", "—")]);
@@ -130,7 +142,12 @@ impl Administrator<'_> {
         self.submit("Confirm key", &[("Recovery key", key.as_str().unwrap())]);
 
         self.submit("New job", &[("Schedule", "sun 03:00")]);
-        self.submit_in("backup-job-nightly", "Edit", &[("VMs", "web"), ("Keep", "3,2w")]);
+        self.edit_during(
+            "backup job set nightly --zone Asia/Tokyo",
+            "backup-job-nightly",
+            &[("VMs", "web"), ("Keep", "3,2w")],
+        );
+        self.expect("backup job list", "/0/zone", &json!("Asia/Tokyo"));
         self.expect("backup job list", "/0/vms", &json!({ "all": false, "names": ["web"] }));
         self.submit("Run now", &[]);
         self.browser.wait_for_text("succeeded");

@@ -71,6 +71,9 @@ pub struct BackupView {
     pub repository: String,
     /// The VM's name at that time.
     pub vm: String,
+    /// That VM's name today; `null`: it was deleted, or is in another cluster.
+    #[serde(default)]
+    pub current_vm: Option<String>,
     /// The moment that its disks show.
     pub time: u64,
     /// The job that made it; `null`: it was made by hand.

@@ -57,6 +57,25 @@ pub struct ClusterView {
     /// Risks that are not problems, each with its remedy.
     #[serde(default)]
     pub notes: Vec<String>,
+    /// The imports, exports and clones that are in progress.
+    #[serde(default)]
+    pub transfers: Vec<RunningTransferView>,
+}
+
+/// An import, an export or a clone that is in progress. `GET /v1/nodes/{node}/transfers/{id}` has its details.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct RunningTransferView {
+    /// The node that runs it.
+    pub node: String,
+    /// Its number on that node.
+    pub id: u64,
+    /// What it does, such as `the cloning of VM web to test`.
+    pub what: String,
+    /// The VM that it clones.
+    pub original: Option<String>,
+    /// The user who started it.
+    pub user: Option<String>,
+    pub started: u64,
 }
 
 /// Request for a join token.

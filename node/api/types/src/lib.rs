@@ -88,7 +88,7 @@ pub use chaos::{
     AbortChaosRequest, AllowFaults, ChaosPermissionView, ChaosView, FaultForecast, FaultKind, FaultView, FaultWay,
     InjectFault, StorageFaultTarget, VmFate, VmForecast,
 };
-pub use cluster::{ClusterView, JoinTokenRequest, JoinTokenView};
+pub use cluster::{ClusterView, JoinTokenRequest, JoinTokenView, RunningTransferView};
 pub use cluster_problem::{Problem, ProblemCode, Subjects};
 pub use cluster_shutdown::ClusterShutdownView;
 pub use cpu_levels::{CPU_LEVELS, is_of_cpu_level, split_cpu_flags, without_cpu_flags};

@@ -303,7 +303,9 @@ impl SnapshotService {
             applied.map_err(|why| ApiError::new(ErrorCode::StorageFailed, why.to_string()).vm(&spec.name))?;
 
         let desired = DesiredVmState::Stopped { force: false };
-        self.cluster.propose(Command::CreateVm { spec, home: original.home, desired }).await?;
+        let is_home_down = self.cluster.down_nodes().await.contains(&original.home);
+        let home = if is_home_down { self.cluster.identity.node() } else { original.home };
+        self.cluster.propose(Command::CreateVm { spec, home, desired }).await?;
         Ok(omitted_keys)
     }
 

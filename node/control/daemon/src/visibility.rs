@@ -86,6 +86,8 @@ pub(crate) fn restrict_status(state: &ClusterState, mut view: ClusterView) -> Cl
     });
 
     view.healing.retain(|task| task.vm.as_ref().is_some_and(|name| names.contains(name)));
+    let user = caller::current().map(|user| user.name);
+    view.transfers.retain(|transfer| transfer.user == user);
     view.cannot_restart.retain(|name| names.contains(name));
     for failover in [&mut view.failovers.lockstep, &mut view.failovers.restart] {
         failover.take_if(|failover| !names.contains(&failover.vm));

@@ -255,6 +255,7 @@ fn status_notes(cluster: &ClusterView) -> Vec<String> {
         notes.push(format!("if rack {} is lost, {}", rack.name, rack.risks.join("; ")));
     }
     notes.extend_from_slice(&cluster.notes);
+    notes.extend(cluster.transfers.iter().map(|transfer| format!("{} is running on {}", transfer.what, transfer.node)));
 
     // Most limitations are the same on all hosts, so each is listed once.
     let mut nodes_by_lack: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
@@ -374,6 +375,7 @@ pub(crate) mod tests {
             healing: Vec::new(),
             racks: Vec::new(),
             notes: Vec::new(),
+            transfers: Vec::new(),
         }
     }
 

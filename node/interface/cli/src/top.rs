@@ -9,8 +9,8 @@ use std::{
 
 use clap::Args;
 use pollux_api::{
-    ApiError, ClusterView, Desired, OperationView, ResourceUsageSample, UsageView, VmOwnershipPhaseView,
-    VmRunStateView, VmView, VolumeHealth, VolumeView,
+    ApiError, ClusterView, Desired, OperationView, Protection, ReplicaState, ResourceUsageSample, UsageView,
+    VmOwnershipPhaseView, VmRunStateView, VmView, VolumeHealth, VolumeView,
 };
 use pollux_display::natural_order::NaturalKey;
 use serde::{Deserialize, Serialize};
@@ -228,7 +228,7 @@ fn operation_row(operation: &OperationView) -> [String; 8] {
 }
 
 fn degraded_row(volume: &VolumeView) -> [String; 3] {
-    let in_sync = volume.replicas.iter().filter(|replica| replica.in_sync).count();
+    let in_sync = volume.replicas.iter().filter(|replica| replica.state == ReplicaState::Insync).count();
     let lacks = volume.replicas.iter().filter_map(|replica| replica.lacks_bytes).fold(0, u64::saturating_add);
     [volume.name.clone(), format!("{in_sync} of {}", volume.replicas.len()), bytes(lacks)]
 }
@@ -236,7 +236,11 @@ fn degraded_row(volume: &VolumeView) -> [String; 3] {
 /// The VM's secondary and output delay.
 fn lockstep(vm: &VmView) -> String {
     let Some(secondary) = &vm.secondary else {
-        return if vm.at_risk { "at risk".to_owned() } else { String::new() };
+        return match (vm.at_risk, vm.protection) {
+            (false, _) => String::new(),
+            (true, Protection::Lockstep) => "at risk".to_owned(),
+            (true, Protection::Restart | Protection::None) => "no; its restart is at risk".to_owned(),
+        };
     };
     if !secondary.protects {
         return format!("copying to {}", secondary.node);

@@ -10,11 +10,16 @@ function withName(name, settings) {
   return name === undefined ? settings : { name, settings };
 }
 
-export async function saveJob({ request, body: { name, only = [], except = [], ...settings } }) {
+function selectionOfJob(only, except) {
   const all = only.length === 1 && only[0].toLowerCase() === "all";
   if (only.length === 0) throw new Failure("The job has no VMs", "name some, or type all");
   if (!all && except.length > 0) throw new Failure("Exceptions work only with all VMs", "empty one of the two fields");
-  await call(request, withName(name, { ...settings, vms: { all, names: all ? except : only } }));
+  return { all, names: all ? except : only };
+}
+
+export async function saveJob({ request, body: { name, only, except = [], ...settings } }) {
+  if (only) settings.vms = selectionOfJob(only, except);
+  await call(request, withName(name, settings));
 }
 
 function recoverySheet({ repository, location, key }) {

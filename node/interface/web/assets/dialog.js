@@ -19,6 +19,7 @@ const FLOWS = {
   addImage,
   bulk,
   checkRepository,
+  editNic,
   forEachVm,
   fromImage,
   importVolume,
@@ -48,6 +49,13 @@ async function addDisk({ request, body: { vm, ...volume } }, onProgress) {
   await call(`POST /v1/volumes/${name}/attach`, { vm }).catch((failure) => {
     throw new Failure(`${failure.message}. Volume ${name} stays, unattached`, failure.todo, "unknown");
   });
+}
+
+/** The request lists all NICs, and the others may have changed since the dialog was opened. */
+async function editNic({ request, body: edited }) {
+  const { nics } = (await call(request.replace(/^POST (.*)\/set$/, "GET $1/definition"))).spec;
+  if (!nics.some(({ mac }) => mac === edited.mac)) throw new Failure(`NIC ${edited.mac} has been removed meanwhile`);
+  await call(request, { nics: nics.map((nic) => (nic.mac === edited.mac ? edited : nic)) });
 }
 
 /** Shows the dry run of a migration. */

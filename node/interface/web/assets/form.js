@@ -31,6 +31,12 @@ function isUnchanged(field) {
   return field.type !== "hidden" && field.value === field.defaultValue;
 }
 
+/** A field, or all of its group. */
+function groupOf(field) {
+  const { group } = field.dataset;
+  return group ? [...field.form.querySelectorAll(`[data-group=${group}]`)] : [field];
+}
+
 /** The words and the value of a field that has had a value, and is now empty. */
 function emptied(field) {
   const { flag, kind, ifEmptied } = field.dataset;
@@ -66,7 +72,7 @@ function filled(field) {
 
 /** The part of one field: its words, and its piece of the body. */
 function part(field) {
-  if ("onlyChanges" in field.form.dataset && isUnchanged(field)) return NOTHING;
+  if ("onlyChanges" in field.form.dataset && groupOf(field).every(isUnchanged)) return NOTHING;
   if ("preset" in field.dataset) {
     const chosen = field.selectedOptions[0].dataset;
     return [chosen.flag, JSON.parse(chosen.body)];

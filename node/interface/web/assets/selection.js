@@ -54,9 +54,10 @@ function report(results, body) {
   const failed = results.filter(({ error }) => error);
   if (failed.length === 0) return;
   const reasons = failed.slice(0, FAILURES_SHOWN).map(({ name, error }) => `${name}: ${error.message}`);
+  const others = failed.length < body.vms.length ? ", and was accepted for the others" : "";
   throw new Failure(
-    `It failed for ${failed.length} of ${body.vms.length} VMs. ${reasons.join(". ")}`,
-    failed[0].error.todo,
+    `It failed for ${failed.length} of ${body.vms.length} VMs${others}. ${reasons.join(". ")}`,
+    failed[0].error.todo && `for ${failed[0].name}, ${failed[0].error.todo}`,
     // Another attempt would repeat it for the others.
     failed.length < body.vms.length ? "unknown" : failed[0].error.kind,
   );

@@ -8,7 +8,7 @@ use pollux_display::{natural_order::NaturalKey, units::bytes};
 
 use crate::{
     action_dialog::buttons,
-    actions::backups::for_backup,
+    actions::backups::{for_backup, name_today},
     cluster_view_model::PageRenderContext,
     widgets::{StatusSeverity, ago, badge, local_time, prose, table},
 };
@@ -21,12 +21,22 @@ fn failure(error: &ApiError) -> Markup {
     html! { p.banner.bad { (prose(&error.message)) @if !error.todo.is_empty() { ". To do: " (prose(&error.todo)) } } }
 }
 
-/// The backups of one VM, the newest first.
-pub(crate) fn of_vm(ctx: PageRenderContext<'_>, backups: Result<Vec<BackupView>, ApiError>) -> Markup {
+/// Says so if a backup in the list of `name` is of another VM, or was made under another name.
+fn origin(ctx: PageRenderContext<'_>, name: &str, backup: &BackupView) -> Option<String> {
+    match backup.current_vm.as_deref() {
+        Some(current) if current != name => Some(format!("of the VM that is now {current}")),
+        Some(_) => (backup.vm != name).then(|| format!("when its name was {}", backup.vm)),
+        None => ctx.vm(name).map(|_| "of an earlier VM of this name, or one in another cluster".to_owned()),
+    }
+}
+
+/// The backups of the VM `name`, and of others that had its name, the newest first.
+pub(crate) fn of_vm(ctx: PageRenderContext<'_>, name: &str, backups: Result<Vec<BackupView>, ApiError>) -> Markup {
     let mut backups = match backups {
         Ok(backups) => backups,
         Err(error) => return failure(&error),
     };
+    backups.retain(|backup| backup.vm == name || backup.current_vm.as_deref() == Some(name));
     backups.reverse();
 
     let row = |backup: &BackupView| {
@@ -36,11 +46,14 @@ pub(crate) fn of_vm(ctx: PageRenderContext<'_>, backups: Result<Vec<BackupView>,
             (false, false) => badge(StatusSeverity::Off, "not tested"),
         };
         let cells = [
-            html! { (local_time(backup.time)) small { (ago(ctx.now, backup.time)) } },
+            html! {
+                (local_time(backup.time)) small { (ago(ctx.now, backup.time)) }
+                @if let Some(origin) = origin(ctx, name, backup) { small { (origin) } }
+            },
             html! { (state) @if backup.quiesced { small { "file systems frozen" } } },
             html! { (backup.job.as_deref().unwrap_or("by hand")) },
             html! { (bytes(backup.disk_bytes)) small { (bytes(backup.added_bytes)) " added" } },
-            buttons(ctx, for_backup(&ctx, backup)),
+            buttons(ctx, for_backup(ctx, backup)),
         ];
         (format!("backup-{}", backup.id), cells)
     };
@@ -56,17 +69,18 @@ pub(crate) fn by_vm(ctx: PageRenderContext<'_>, backups: Result<Vec<BackupView>,
     };
     let mut by_vm = BTreeMap::<NaturalKey<'_>, Vec<&BackupView>>::new();
     for backup in &backups {
-        by_vm.entry(NaturalKey::of(&backup.vm)).or_default().push(backup);
+        by_vm.entry(NaturalKey::of(name_today(backup))).or_default().push(backup);
     }
 
     let vms: Vec<_> = by_vm.into_values().collect();
     let (shown, pager) = ctx.query.page_of(&vms);
     let rows = shown.iter().filter_map(|backups| {
-        let BackupView { vm, time, .. } = backups.last()?;
+        let newest = backups.last()?;
+        let vm = name_today(newest);
         let cells = [
             html! { (backups_link(vm, vm)) @if ctx.vm(vm).is_none() { small { "not in this cluster" } } },
             html! { (backups.len()) },
-            ago(ctx.now, *time),
+            ago(ctx.now, newest.time),
         ];
         Some((format!("backups-of-{vm}"), cells))
     });

@@ -1,7 +1,9 @@
 //! The pages about backups: of the cluster, of one repository, and of one VM.
 
 use maud::{Markup, html};
-use pollux_api::{BackupJobView, BackupTaskState, BackupTaskView, RepositoryView, VmView, request_codec::segment};
+use pollux_api::{
+    BackupJobView, BackupTaskKind, BackupTaskState, BackupTaskView, RepositoryView, VmView, request_codec::segment,
+};
 use pollux_display::{
     backup,
     units::{age, bytes},
@@ -57,6 +59,8 @@ pub(crate) fn of_repository(ctx: PageRenderContext<'_>, repository: &RepositoryV
 pub(crate) fn of_vm(ctx: PageRenderContext<'_>, name: &str) -> Markup {
     let vm = ctx.overview.vm(name);
     let is_of_vm = |task: &BackupTaskView| task.vm.as_deref() == Some(name);
+    // The backups of a VM that was deleted, or replaced by a restore, are tested here too.
+    let is_test_without_vm = |task: &BackupTaskView| task.vm.is_none() && task.kind == BackupTaskKind::Prove;
     let last_change = ctx.backup_tasks.iter().filter(|task| is_of_vm(task)).filter_map(|task| task.ended).max();
     html! {
         header.title {
@@ -68,7 +72,7 @@ pub(crate) fn of_vm(ctx: PageRenderContext<'_>, name: &str) -> Markup {
             @let list = lazy_part(&format!("/parts/repositories/{repository}/vms/{}", segment(name)), last_change.unwrap_or(0));
             (section(&format!("in-{repository}"), &format!("In {repository}"), &html! {}, &list))
         }
-        (tasks(ctx, is_of_vm))
+        (tasks(ctx, |task| is_of_vm(task) || is_test_without_vm(task)))
     }
 }
 

@@ -37,6 +37,7 @@ pub(crate) fn home(ctx: PageRenderContext<'_>) -> Markup {
         .verdict.(tone.class()) { h1 { (sentence) } (problem_list(&ctx.cluster.problems)) }
         (health_summary::key_figures(&ctx))
         (tables::active_operations(ctx, |_| true))
+        (tables::running_transfers(&ctx, |_| true))
         (tables::pending_healing(&ctx, |_| true))
         (section("hosts", "Hosts", &add_pool, &host_pages::table(&ctx, &hosts)))
         (section("vms", "Virtual machines", &vms_page::new_vm_buttons(ctx), &vms))

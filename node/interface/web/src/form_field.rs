@@ -23,6 +23,8 @@ pub(crate) struct FormField {
     example: Option<&'static str>,
     /// The text in the command if the user empties it. If that is empty, the request omits the field, too.
     if_emptied: Option<&'static str>,
+    /// In a dialog that sends only changes, the text fields of one group are sent together.
+    group: Option<&'static str>,
     input: FormInputKind,
 }
 
@@ -97,7 +99,16 @@ impl FormPreset {
 impl FormField {
     pub(crate) fn new(label: &str, name: &str, flag: &str, input: FormInputKind) -> Self {
         let hint = if matches!(input, FormInputKind::Name(_)) { NAME_RULE } else { "" };
-        Self { label: label.into(), name: name.into(), flag: flag.into(), hint, example: None, if_emptied: None, input }
+        Self {
+            label: label.into(),
+            name: name.into(),
+            flag: flag.into(),
+            hint,
+            example: None,
+            if_emptied: None,
+            group: None,
+            input,
+        }
     }
 
     /// A setting that is on or off, for a flag that takes `yes` or `no`.
@@ -125,6 +136,10 @@ impl FormField {
 
     pub(crate) fn if_emptied(self, args: &'static str) -> Self {
         Self { if_emptied: Some(args), ..self }
+    }
+
+    pub(crate) fn group(self, group: &'static str) -> Self {
+        Self { group: Some(group), ..self }
     }
 
     pub(crate) fn html(&self) -> Markup {
@@ -203,7 +218,8 @@ impl FormField {
         html! {
             // `new-password` keeps a browser from filling in the user's own key.
             input type=(if is_secret { "password" } else { "text" }) name=[name] data-flag=(self.flag) data-kind=(kind)
-                data-if-emptied=[self.if_emptied] value=(value) placeholder=[self.example] required[required]
+                data-if-emptied=[self.if_emptied] data-group=[self.group]
+                value=(value) placeholder=[self.example] required[required]
                 autocapitalize="none" autocomplete=(if is_secret { "new-password" } else { "off" }) spellcheck="false";
         }
     }

@@ -1,6 +1,9 @@
 //! The search box, and tables that are too long for one page.
 
-use std::num::NonZeroUsize;
+use std::{
+    net::{IpAddr, SocketAddr},
+    num::NonZeroUsize,
+};
 
 use maud::{Markup, html};
 use pollux_api::{SearchWords, request_codec::segment};
@@ -34,9 +37,21 @@ pub(crate) struct PageQuery {
     pub(crate) before: Option<u64>,
 }
 
+/// Removes a prefix length or a port from an IP address, and `tag:` from a tag.
+fn bare_word(word: &str) -> String {
+    let without_length = word.split_once('/').and_then(|(address, _)| address.parse::<IpAddr>().ok());
+    let address = without_length.or_else(|| word.parse::<SocketAddr>().ok().map(|socket| socket.ip()));
+    address.map_or_else(|| word.strip_prefix("tag:").unwrap_or(word).to_owned(), |address| address.to_string())
+}
+
 impl PageQuery {
     pub(crate) fn words(&self) -> SearchWords {
-        SearchWords::new(&self.q)
+        SearchWords::new(&self.search_text())
+    }
+
+    /// The search in lower case, without what people paste around an address or type before a tag.
+    pub(crate) fn search_text(&self) -> String {
+        self.q.to_lowercase().split_whitespace().map(bare_word).collect::<Vec<_>>().join(" ")
     }
 
     /// A link to the same search, filters and order, with another value for one parameter.
@@ -114,5 +129,14 @@ mod tests {
         assert!(links.contains("201 to 400 of 450") && links.contains(r#""?q=a%26b&amp;page=3""#), "{links}");
         assert_eq!((page(0).0, page(usize::MAX).0, page(3).1), (0, 400, 50));
         assert_eq!(PageQuery::default().page_of(&rows[..0]).1.into_string(), "");
+    }
+
+    #[test]
+    fn pasted_addresses_and_tags_are_searched_bare() {
+        let query = PageQuery {
+            q: "192.0.2.7/24 192.0.2.8:22 [2001:db8::1]:22 Tag:shop 52:54:00 a/b".into(),
+            ..PageQuery::default()
+        };
+        assert_eq!(query.search_text(), "192.0.2.7 192.0.2.8 2001:db8::1 shop 52:54:00 a/b");
     }
 }

@@ -47,7 +47,7 @@ fn list(ctx: PageRenderContext<'_>, kind: &str, all: &[DeletedView]) -> Markup {
             if is_last {
                 buttons(ctx, actions)
             } else {
-                html! { small { "after the newer one of this name" } }
+                html! { small { "first undelete the newer one, under another name" } }
             },
         ];
         (format!("deleted-{kind}-{name}-{}", deleted.deleted), cells)

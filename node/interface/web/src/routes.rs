@@ -140,8 +140,9 @@ async fn repository_content(State(cache): SharedCache, Path(name): Path<String>,
 }
 
 async fn vm_backups(State(cache): SharedCache, Path((name, vm)): Path<(String, String)>, uri: Uri) -> HandlerResult {
-    let backups = cache.backend.vm_backups(&name, &vm).await;
-    show_part(&cache, &uri, move |ctx| backup_lists::of_vm(ctx, backups)).await
+    // All of them, since the VM may have had other names.
+    let backups = cache.backend.backups(&name).await;
+    show_part(&cache, &uri, move |ctx| backup_lists::of_vm(ctx, &vm, backups)).await
 }
 
 fn current_user() -> Result<UserView, ApiError> {

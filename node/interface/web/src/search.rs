@@ -14,6 +14,7 @@ enum ResultKind {
     Vm,
     Host,
     Volume,
+    Pool,
     Image,
     Repository,
     BackupJob,
@@ -26,6 +27,7 @@ impl ResultKind {
             Self::Vm => ("VM", format!("/vms/{name}")),
             Self::Host => ("host", format!("/hosts/{name}")),
             Self::Volume => ("volume", format!("/volumes/{name}")),
+            Self::Pool => ("pool", format!("/storage#pool-{name}")),
             Self::Image => ("image", format!("/storage#image-{name}")),
             Self::Repository => ("repository", format!("/repositories/{name}")),
             Self::BackupJob => ("backup job", format!("/backups#backup-job-{name}")),
@@ -62,6 +64,9 @@ fn best_matches<'a>(ctx: PageRenderContext<'a>) -> Vec<(ResultKind, &'a str)> {
     for volume in overview.volumes.iter().filter(|volume| volume.image.is_none()) {
         consider(ResultKind::Volume, &volume.name, &|| format!("{} {}", volume.name, volume.serial));
     }
+    for pool in &overview.pools {
+        consider(ResultKind::Pool, &pool.place, &|| pool.place.clone());
+    }
     for image in &overview.images {
         consider(ResultKind::Image, &image.name, &|| format!("{} {}", image.name, image.notes));
     }
@@ -72,7 +77,7 @@ fn best_matches<'a>(ctx: PageRenderContext<'a>) -> Vec<(ResultKind, &'a str)> {
         consider(ResultKind::BackupJob, &job.name, &|| job.name.clone());
     }
 
-    let typed = ctx.query.q.trim().to_lowercase();
+    let typed = ctx.query.search_text();
     // `192.0.2.1` must find its VM before that of `192.0.2.10`.
     let has_address = |vm: &&VmView| vm.addresses.iter().flatten().any(|address| *address == typed);
     let addressed = overview.vms.iter().find(has_address).map(|vm| (ResultKind::Vm, vm.name.as_str()));

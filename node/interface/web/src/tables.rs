@@ -2,8 +2,8 @@
 
 use maud::{Markup, html};
 use pollux_api::{
-    Desired, HealingTaskState, HealingTaskView, OperationKind, OperationView, Protection, VmOwnershipPhaseView,
-    VmRunStateView, VmView,
+    Desired, HealingTaskState, HealingTaskView, OperationKind, OperationView, Protection, RunningTransferView,
+    VmOwnershipPhaseView, VmRunStateView, VmView,
 };
 use pollux_display::{
     operation,
@@ -68,6 +68,17 @@ pub(crate) fn active_operations(ctx: PageRenderContext<'_>, filter: impl Fn(&Ope
     let (shown, more) = excerpt(&running, "pollux op list");
     let rows = table(["Operation", "Progress", "Started", ""], shown.iter().copied().map(row), "");
     html! { @if !shown.is_empty() { (section("under-way", "In progress", &html! {}, &html! { (rows) (more) })) } }
+}
+
+/// The matching imports, exports and clones that are in progress, if any.
+pub(crate) fn running_transfers(overview: &ClusterOverview, filter: impl Fn(&RunningTransferView) -> bool) -> Markup {
+    let running: Vec<_> = overview.cluster.transfers.iter().filter(|transfer| filter(transfer)).collect();
+    let row = |RunningTransferView { node, id, what, started, .. }: &RunningTransferView| {
+        (format!("transfer-{node}-{id}"), [html! { (what) }, host_link(node), ago(overview.now, *started)])
+    };
+    let (shown, more) = excerpt(&running, "pollux cluster status");
+    let rows = table(["Task", "Host", "Started"], shown.iter().copied().map(row), "");
+    html! { @if !shown.is_empty() { (section("transfers", "Copies in progress", &html! {}, &html! { (rows) (more) })) } }
 }
 
 fn operation_title(operation: &OperationView) -> Markup {

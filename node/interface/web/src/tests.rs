@@ -36,6 +36,7 @@ fn healthy() -> ClusterOverview {
         healing: Vec::new(),
         racks: Vec::new(),
         notes: Vec::new(),
+        transfers: Vec::new(),
     };
     let secondary = SecondaryView {
         node: "n2".into(),
@@ -141,7 +142,15 @@ fn search_ranks_names_and_knows_addresses_in_every_spelling() {
     assert_eq!(found(&overview, " WEB"), ["/vms/web", "/vms/web-9", "/vms/web-10", "/vms/old-web"]);
     assert_eq!(found(&overview, "198.51.100.1")[0], "/vms/web-9");
     assert_eq!(found(&overview, "n2"), ["/hosts/n2"]);
-    for mac in ["52:54:00:AB:CD:EF", "52-54-00-AB-CD-EF", "5254.00ab.cdef", "525400-abcdef", "525400abcdef", "cd:ef"] {
+    for mac in [
+        "52:54:00:AB:CD:EF",
+        "52-54-00-AB-CD-EF",
+        "5254.00ab.cdef",
+        "525400-abcdef",
+        "525400abcdef",
+        "52:54:0:ab:cd:ef",
+        "cd:ef",
+    ] {
         assert_eq!(found(&overview, mac), ["/vms/web"], "{mac}");
     }
 }
@@ -170,6 +179,37 @@ fn snapshots_are_not_offered_on_pools_that_cannot_take_them() {
     };
     assert!(blocker(Some(false)).unwrap().contains("XFS or btrfs"));
     assert_eq!([blocker(Some(true)), blocker(None)], [None, None]);
+}
+
+/// The list of backups on the page of VM `web`. Each has its VM's name then, and today.
+fn backups_of_web(user: &UserView, names: &[(&str, Option<&str>)]) -> String {
+    let backup = |(vm, current_vm): &(&str, Option<&str>)| {
+        let fields = serde_json::json!({
+            "id": "1", "repository": "vault", "vm": vm, "current_vm": current_vm, "time": 0, "quiesced": false,
+            "proven": false, "disk_bytes": 0, "added_bytes": 0,
+        });
+        serde_json::from_value(fields).unwrap()
+    };
+    let ctx = PageRenderContext { overview: &healthy(), user, query: &PageQuery::default(), events: &[] };
+    crate::backup_lists::of_vm(ctx, "web", Ok(names.iter().map(backup).collect())).into_string()
+}
+
+#[test]
+fn backups_follow_a_renamed_vm_and_those_of_a_namesake_are_marked() {
+    let renamed = backups_of_web(&admin(), &[("www", Some("web"))]);
+    assert!(renamed.contains("when its name was www") && renamed.contains("--id 1 --as web"), "{renamed}");
+    let namesake = backups_of_web(&admin(), &[("web", Some("shop"))]);
+    assert!(namesake.contains("that is now shop") && !namesake.contains("vm delete web"), "{namesake}");
+    assert!(backups_of_web(&admin(), &[("web", None)]).contains("of an earlier VM"));
+    assert!(backups_of_web(&admin(), &[("shop", Some("shop"))]).contains("None."));
+}
+
+#[test]
+fn a_limited_admin_restores_only_copies() {
+    let limited = UserView { tags: ["shop".to_owned()].into(), ..admin() };
+    let list = |user: &UserView| backups_of_web(user, &[("web", Some("web"))]);
+    assert!(list(&admin()).contains("vm delete web"));
+    assert!(!list(&limited).contains("vm delete web") && list(&limited).contains("Restore as a copy"));
 }
 
 #[test]

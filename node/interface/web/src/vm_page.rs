@@ -63,6 +63,7 @@ pub(crate) fn page(ctx: PageRenderContext<'_>, vm: &VmView, next: Option<&Create
         @if ctx.has_role(UserRole::Operator) { (console_panel(ctx, vm)) }
         // Below the screen, which must not move under the pointer.
         (tables::active_operations(ctx, is_about_vm))
+        (tables::running_transfers(&ctx, |transfer| transfer.original.as_ref() == Some(&vm.name)))
         (tables::pending_healing(&ctx, |task| task.vm.as_ref() == Some(&vm.name)))
         (usage_charts::charts(&format!("/v1/vms/{}/history", vm.name)))
         (vm_hardware::sections(ctx, vm, next))

@@ -89,13 +89,23 @@ pub(crate) fn identifying_text(vm: &VmView) -> String {
     format!("{} {addresses} {macs} {} {}", vm.name, vm.tags.join(" "), vm.notes)
 }
 
-/// A MAC address as Linux, Windows, Cisco and HP switches, and DHCP servers print it.
+/// A MAC address as Linux, Windows, macOS, Cisco and HP switches, and DHCP servers print it.
 fn mac_spellings(NicView { mac, .. }: &NicView) -> String {
     let digits: Vec<char> = mac.chars().filter(|letter| *letter != ':').collect();
     let grouped = |length: usize, separator: &str| {
         digits.chunks(length).map(String::from_iter).collect::<Vec<_>>().join(separator)
     };
-    [mac.clone(), grouped(2, "-"), grouped(4, "."), grouped(4, "-"), grouped(6, "-"), grouped(12, "")].join(" ")
+    let unpadded: Vec<_> = mac.split(':').map(|byte| byte.strip_prefix('0').unwrap_or(byte)).collect();
+    [
+        mac.clone(),
+        unpadded.join(":"),
+        grouped(2, "-"),
+        grouped(4, "."),
+        grouped(4, "-"),
+        grouped(6, "-"),
+        grouped(12, ""),
+    ]
+    .join(" ")
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -186,7 +196,7 @@ fn row(ctx: PageRenderContext<'_>, vm: &VmView, can_select: bool) -> Row<{ COLUM
     let cells = [
         html! {
             @if can_select {
-                input type="checkbox" id={ "select-" (vm.name) } value=(vm.name) aria-label={ "Select " (vm.name) }
+                input type="checkbox" id={ "select-vm-" (vm.name) } value=(vm.name) aria-label={ "Select " (vm.name) }
                     data-keep data-selects;
             }
             (vm_link(&vm.name)) " " (tags(&vm.tags))

@@ -22,7 +22,7 @@ use tokio::net::UnixStream;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    backup_task::{backups_in_use, vm_identity},
+    backup_task::{backups_in_use, vm_identity, vm_with_identity},
     definition::Definition,
     inventory::Inventory,
     reading::{open_backup, reopen_backup},
@@ -69,7 +69,7 @@ impl Backups for BackupService {
             lost_bytes: contents.lost_bytes,
         };
         Ok(BackupDetailView {
-            backup: views::backup(&repository, open.contents.info.clone()),
+            backup: views::backup(&self.cluster.applied(), &repository, open.contents.info.clone()),
             definition: open.contents.files.definition.clone(),
             disks: open.contents.disks.iter().map(disk).collect(),
         })
@@ -86,7 +86,7 @@ impl Backups for BackupService {
         self.check_deletable(repository.id, &info, id)?;
         // This also removes it from the log's list of backups, or it would be reported as lost.
         Inventory { service: self, repository: &repository, worker: &worker }.delete(&[info.id]).await?;
-        Ok(views::backup(&repository, info))
+        Ok(views::backup(&self.cluster.applied(), &repository, info))
     }
 
     async fn restore_backup(&self, name: &str, id: &str, request: RestoreBackup) -> Result<RestoredVmView, ApiError> {
@@ -111,7 +111,7 @@ impl Backups for BackupService {
         check_host_paths([&definition.vm.kernel, &definition.vm.initrd])?;
 
         // The task is listed under the VM that was backed up, if that still exists.
-        let vm = self.cluster.applied().vms.values().find(|vm| vm_identity(vm) == info.vm_identity).map(|vm| vm.id);
+        let vm = vm_with_identity(&self.cluster.applied(), &info.vm_identity).map(|vm| vm.id);
         self.queue_task(repository.id, vm, BackupWork::RestoreTest { backup: info.id, settings: proof(request) }).await
     }
 
@@ -192,7 +192,8 @@ impl BackupService {
             .list(vm)
             .await
             .map_err(|error| worker_error(&self.cluster, name, &error))?;
-        Ok(self.visible_backups(list.backups).map(|info| views::backup(&repository, info)).collect())
+        let state = self.cluster.applied();
+        Ok(self.visible_backups(list.backups).map(|info| views::backup(&state, &repository, info)).collect())
     }
 
     /// The backups that the caller may see. A user who is limited to tags sees those of the VMs that they have now.

@@ -29,7 +29,7 @@ use pollux_pools::{HeldIdleVolume, NodeStorage};
 use pollux_state::{
     ClusterState, UnixMs,
     backup::{BackupReport, BackupRepository, BackupTask, BackupTaskTerm, BackupWork},
-    id::VolumeId,
+    id::{VmId, VolumeId},
     vm::Vm,
     volume::VolumeHoldPurpose,
 };
@@ -52,6 +52,12 @@ const PAUSE_MAX: Duration = Duration::from_secs(3);
 /// Tells a VM from all others in any cluster, also after it was renamed.
 pub(super) fn vm_identity(vm: &Vm) -> String {
     format!("{}-{}", vm.id.0, vm.created_at)
+}
+
+/// The VM that has this [identity](vm_identity), if it still exists.
+pub(super) fn vm_with_identity<'a>(state: &'a ClusterState, identity: &str) -> Option<&'a Vm> {
+    let (id, _) = identity.split_once('-')?;
+    state.vms.get(&VmId(id.parse().ok()?)).filter(|vm| vm_identity(vm) == identity)
 }
 
 /// The backups that are being restored or tested.

@@ -43,12 +43,13 @@ fn pruned(task: &BackupTask) -> Option<PruneResult> {
     Some(PruneResult { used_bytes, deleted_bytes, pending_bytes: pending_bytes.unwrap_or_default() })
 }
 
-pub(super) fn backup(repository: &BackupRepository, info: BackupInfo) -> BackupView {
-    let BackupInfo { id, vm, job, time, quiesced, proven, disk_bytes, added_bytes, vm_identity: _ } = info;
+pub(super) fn backup(state: &ClusterState, repository: &BackupRepository, info: BackupInfo) -> BackupView {
+    let BackupInfo { id, vm, job, time, quiesced, proven, disk_bytes, added_bytes, vm_identity } = info;
     BackupView {
         id: backup_id(id),
         repository: repository.name.clone(),
         vm,
+        current_vm: super::backup_task::vm_with_identity(state, &vm_identity).map(|vm| vm.spec.name.clone()),
         time,
         job,
         quiesced,

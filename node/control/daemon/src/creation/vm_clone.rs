@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use pollux_api::{ApiError, CloneVm, ErrorCode, ImportExportJobView, SnapshotRef};
+use pollux_api::{ApiError, CloneVm, ErrorCode, ImportExportJobView, PoolState, PoolView, SnapshotRef};
 use pollux_http::Snapshots as _;
 use pollux_state::{
     ClusterState, Command, UnixMs, VolumeCommand,
@@ -53,12 +53,38 @@ fn volumes_to_clone<'a>(state: &'a ClusterState, vm: &Vm) -> Vec<&'a Volume> {
     own.filter_map(|disk| state.volumes.get(&disk.volume)).collect()
 }
 
-fn new_volume(state: &ClusterState, vm: &Vm, original: &Volume, request: &CloneVm) -> Result<NewVolume, ApiError> {
+/// The pools of the original's working replicas, and others in place of those that it lacks.
+fn pools_like(state: &ClusterState, pools: &[PoolView], original: &Volume) -> Vec<String> {
+    let wanted = state.wanted_replicas(original).min(INITIAL_REPLICAS_MAX);
+    let ready = |place: String| pools.iter().find(|pool| pool.place == place && pool.state == PoolState::Ready);
+    let in_sync = original.in_sync.iter().filter_map(|id| original.replicas.get(id));
+    let mut chosen: Vec<_> =
+        in_sync.filter_map(|replica| ready(state.pool_location(replica.pool))).take(INITIAL_REPLICAS_MAX).collect();
+    while chosen.len() < wanted
+        && let Some(next) = PoolView::best_beside(pools, &chosen)
+    {
+        chosen.push(next);
+    }
+    chosen.into_iter().map(|pool| pool.place.clone()).collect()
+}
+
+/// True if the new volume is to have its replicas exactly where the original has those that are in sync.
+fn has_same_pools(original: &Volume, new: &NewVolume) -> bool {
+    let in_sync = original.in_sync.iter().filter_map(|id| original.replicas.get(id));
+    in_sync.map(|replica| &replica.pool).take(INITIAL_REPLICAS_MAX).eq(&new.pools)
+}
+
+fn new_volume(
+    state: &ClusterState,
+    pools: &[PoolView],
+    vm: &Vm,
+    original: &Volume,
+    request: &CloneVm,
+) -> Result<NewVolume, ApiError> {
     let name = derived_volume_name(&original.name, &vm.spec.name, &request.to);
     check_volume_name_length(&request.to, &name)?;
     let pools = if request.pools.is_empty() {
-        let in_sync = original.in_sync.iter().filter_map(|id| original.replicas.get(id));
-        in_sync.map(|replica| replica.pool).take(INITIAL_REPLICAS_MAX).collect()
+        find_pool_ids(state, &pools_like(state, pools, original))?
     } else {
         find_pool_ids(state, &request.pools)?
     };
@@ -108,7 +134,8 @@ impl TransferService {
         check_name("name", &request.to).map_err(|refusal| refusal_error(&refusal))?;
         self.snapshots.check_vm_clonable(&state, vm, &request.to)?;
         let originals = volumes_to_clone(&state, vm);
-        let volumes = originals.iter().map(|original| new_volume(&state, vm, original, &request));
+        let pools = self.volumes.pools().await?;
+        let volumes = originals.iter().map(|original| new_volume(&state, &pools, vm, original, &request));
         let volumes = volumes.collect::<Result<Vec<_>, _>>()?;
 
         // A refusal of the VM, such as a quota's, must not come after hours of copying.
@@ -119,9 +146,10 @@ impl TransferService {
         let create = Command::CreateVm { spec, home: vm.home, desired: DesiredVmState::Stopped { force: false } };
         self.cluster.dry_run(&with_volumes, [&create])?;
 
+        let keeps_pools = originals.iter().zip(&volumes).all(|(original, new)| has_same_pools(original, new));
         Ok(ClonePlan {
             original: vm.clone(),
-            can_share_data: request.pools.is_empty() && self.can_share_data(&state, &originals).await,
+            can_share_data: request.pools.is_empty() && keeps_pools && self.can_share_data(&state, &originals).await,
             repeats_cloud_init: request.with_cloud_init || has_never_booted(&vm.phase, &originals),
             volumes: originals.iter().map(|original| original.id).zip(volumes).collect(),
             name: request.to,

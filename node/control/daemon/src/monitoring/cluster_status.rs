@@ -140,6 +140,7 @@ impl ClusterReports {
             healing: planned.tasks,
             racks: healing::racks(&state, &down, &consensus.voters.iter().copied().collect()),
             notes: healing::notes(&state, &down),
+            transfers: storage::transfers::durable_job::running_transfers(&state),
         }
     }
 }

@@ -30,7 +30,7 @@ pub(crate) fn for_job(overview: &ClusterOverview, job: &BackupJobView) -> Vec<We
     };
     let mut actions = vec![action("Run now", "Run", "POST JOB/run", "run")];
     if let Some(repositories) = writable_repositories(overview) {
-        let edit = action("Edit", "Change", "POST JOB/set", "set").submit("Save");
+        let edit = action("Edit", "Change", "POST JOB/set", "set").only_changes();
         actions.push(with_settings(edit, repositories.preselect(&job.repository), Some(job)));
     }
     let (label, verb) = if job.paused { ("Resume", "resume") } else { ("Pause", "pause") };
@@ -44,20 +44,16 @@ fn with_settings(action: WebUiAction, repositories: FormInputKind, job: Option<&
     let text = |value: fn(&BackupJobView) -> &str, default: &str| job.map_or(default, value).to_owned();
     let only = job.filter(|job| !job.vms.all).map_or("all".to_owned(), |job| job.vms.names.join(" "));
     let except = job.filter(|job| job.vms.all).map(|job| job.vms.names.join(" ")).unwrap_or_default();
+    let only = FormField::new("VMs", "only", " --vms ", FormInputKind::Words(only));
+    let except = FormField::new("Except, with all", "except", " --except ", FormInputKind::Words(except));
     let proof = job.and_then(|job| job.prove.as_ref());
     let check = proof.and_then(|proof| proof.check.clone()).unwrap_or_default();
     let is_protected = job.is_some_and(|job| job.protect_backups);
     action
         .for_admins()
         .flow("saveJob")
-        .field_with_hint(
-            "VMs",
-            "Their names, or `all`, which includes future ones.",
-            "only",
-            " --vms ",
-            FormInputKind::Words(only),
-        )
-        .field("Except, with all", "except", " --except ", FormInputKind::Words(except))
+        .with(only.hint("Their names, or `all`, which includes future ones.").group("vms"))
+        .with(except.group("vms"))
         .field("Repository", "repository", " --to ", repositories)
         .field_with_hint(
             "Schedule",

@@ -7,7 +7,7 @@ use serde_json::json;
 use super::{pool_fields::with_pools, vm::is_at_rest};
 use crate::{
     action_dialog::WebUiAction,
-    cluster_view_model::ClusterOverview,
+    cluster_view_model::{ClusterOverview, PageRenderContext},
     form_field::{FormField, FormInputKind},
 };
 
@@ -30,8 +30,15 @@ pub(crate) fn back_up(overview: &ClusterOverview, VmView { name, .. }: &VmView) 
 }
 
 /// The actions on one backup.
-pub(crate) fn for_backup(overview: &ClusterOverview, backup: &BackupView) -> [WebUiAction; 4] {
-    [restore(overview, backup), restore_copy(overview, backup), test(backup), delete(backup)]
+pub(crate) fn for_backup(ctx: PageRenderContext<'_>, backup: &BackupView) -> Vec<WebUiAction> {
+    // A limited user loses sight of a VM's backups by deleting it, and cannot undelete it.
+    let in_place = (!ctx.user.is_limited()).then(|| restore(&ctx, backup));
+    in_place.into_iter().chain([restore_copy(&ctx, backup), test(backup), delete(backup)]).collect()
+}
+
+/// The name of a backup's VM, or the one in the backup if that VM is gone.
+pub(crate) fn name_today(backup: &BackupView) -> &str {
+    backup.current_vm.as_ref().unwrap_or(&backup.vm)
 }
 
 fn path(backup: &BackupView) -> String {
@@ -43,7 +50,7 @@ fn command(verb: &str, BackupView { vm, repository, id, .. }: &BackupView) -> St
 }
 
 fn title(action: &str, backup: &BackupView) -> String {
-    format!("{action} {} as of {}", backup.vm, format_time(backup.time))
+    format!("{action} {} as of {}", name_today(backup), format_time(backup.time))
 }
 
 fn with_restore_fields(overview: &ClusterOverview, action: WebUiAction) -> WebUiAction {
@@ -57,17 +64,22 @@ fn with_restore_fields(overview: &ClusterOverview, action: WebUiAction) -> WebUi
     )
 }
 
-/// A VM of that name makes way first.
+/// The backup's VM, or else one of its name, makes way first.
 fn restore(overview: &ClusterOverview, backup: &BackupView) -> WebUiAction {
-    let name = &backup.vm;
+    let name = name_today(backup);
     let request = format!("POST {}/restore", path(backup));
     let Some(vm) = overview.vm(name) else {
         let action = WebUiAction::new("Restore", title("Restore", backup), request, command("restore", backup));
         return with_restore_fields(overview, action.flow("restore"));
     };
 
-    let command = format!("vm delete {name} --volumes && pollux {}", command("restore", backup));
-    let has_snapshots = overview.snapshots.iter().any(|snapshot| snapshot.vm.as_ref() == Some(name));
+    let mut command = format!("vm delete {name} --volumes && pollux {}", command("restore", backup));
+    let mut body = json!({ "replaces": { "name": name, "volumes": pollux_display::vm::volumes(vm) } });
+    if name != backup.vm {
+        command.push_str(&format!(" --as {name}"));
+        body["name"] = json!(name);
+    }
+    let has_snapshots = overview.snapshots.iter().any(|snapshot| snapshot.vm.as_deref() == Some(name));
     let precondition = match (is_at_rest(vm), has_snapshots) {
         (true, false) => "",
         (true, true) => " Delete its snapshots first.",
@@ -76,7 +88,7 @@ fn restore(overview: &ClusterOverview, backup: &BackupView) -> WebUiAction {
     };
     let action = WebUiAction::new("Restore", title("Restore", backup), request, command)
         .about(format!("The present VM {name} and its disks are deleted. They stay in the recycle bin for a day, unless the restore needs their space.{precondition}"))
-        .body(json!({ "replaces": { "name": name, "volumes": pollux_display::vm::volumes(vm) } }))
+        .body(body)
         .flow("restore");
     with_restore_fields(overview, action).destructive(name)
 }
@@ -87,7 +99,12 @@ fn restore_copy(overview: &ClusterOverview, backup: &BackupView) -> WebUiAction 
     let action = WebUiAction::new("Restore as a copy", title("Restore a copy of", backup), request, command)
         .about("The copy gets new MAC addresses. Its guest may still have the original's static addresses.")
         .body(json!({ "new_identity": true }))
-        .field("Name of the new VM", "name", " --as ", FormInputKind::Name(format!("{:.24}-restored", backup.vm)))
+        .field(
+            "Name of the new VM",
+            "name",
+            " --as ",
+            FormInputKind::Name(format!("{:.24}-restored", name_today(backup))),
+        )
         .flow("restore");
     with_restore_fields(overview, action)
 }
@@ -119,7 +136,7 @@ fn delete(backup: &BackupView) -> WebUiAction {
     )
     .about("This cannot be undone. The other backups stay complete.")
     .route("DELETE /v1/repositories/{name}/backups/{id}")
-    .destructive(&backup.vm)
+    .destructive(name_today(backup))
 }
 
 pub(crate) fn cancel_task(BackupTaskView { id, what, .. }: &BackupTaskView) -> WebUiAction {

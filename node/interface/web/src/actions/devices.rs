@@ -31,11 +31,12 @@ pub(super) fn free_volumes(overview: &ClusterOverview) -> Vec<&String> {
         .collect()
 }
 
-/// By default, the new volume gets its replicas where the first disk has them.
+/// By default, the new volume gets its replicas where the first disk has them, unless that lacks one.
 pub(crate) fn add_disk(overview: &ClusterOverview, vm: &VmView) -> WebUiAction {
     let name = &vm.name;
     let first = vm.disks.first().and_then(|disk| overview.volume(&disk.volume));
-    let replicas = first.into_iter().flat_map(|volume| &volume.replicas);
+    let healthy = first.filter(|volume| volume.health == VolumeHealth::Ready);
+    let replicas = healthy.into_iter().flat_map(|volume| &volume.replicas);
     let pools: Vec<_> = replicas.filter(|replica| replica.in_sync).map(|replica| replica.place.as_str()).collect();
     let is_free = |new: &String| overview.volume(new).is_none();
     let proposed = (2..).map(|number| format!("{name:.30}-disk{number}")).find(is_free).unwrap_or_default();
@@ -106,10 +107,10 @@ pub(crate) fn add_nic(overview: &ClusterOverview, VmView { name, .. }: &VmView) 
     let request = format!("POST /v1/vms/{name}/nics");
     let command = format!("vm nic add {name}");
     let action = WebUiAction::new("Add", format!("Add a NIC to {name}"), request, command);
-    with_nic_fields(action.fixed(" "), overview, "", &CreateNic::default())
+    with_nic_fields(action.fixed(" "), overview, &CreateNic::default())
 }
 
-/// Changes NIC number `index` of `nics`, which are those of the next start. The request names them all.
+/// Changes NIC number `index` of `nics`, which are those of the next start. The command names them all.
 pub(crate) fn edit_nic(
     overview: &ClusterOverview,
     VmView { name, .. }: &VmView,
@@ -118,8 +119,6 @@ pub(crate) fn edit_nic(
 ) -> WebUiAction {
     let edited = &nics[index];
     let mac = edited.mac.as_deref().unwrap_or_default();
-    let mut body = json!({ "nics": nics });
-    body["nics"][index] = json!({ "mac": mac });
     let before: String = nics[..index].iter().map(nic_argument).collect();
     let after: String = nics[index + 1..].iter().map(nic_argument).collect();
 
@@ -127,31 +126,26 @@ pub(crate) fn edit_nic(
     let action = WebUiAction::new("Edit", format!("Change NIC {mac}"), format!("POST /v1/vms/{name}/set"), command)
         .about("The change applies at the next start. For a running guest, remove the NIC and add another.")
         .submit("Save")
-        .body(body);
-    with_nic_fields(action.fixed(" "), overview, &format!("nics.{index}."), edited).fixed(&format!(",mac={mac}{after}"))
+        .body(json!({ "mac": mac }))
+        .flow("editNic");
+    with_nic_fields(action.fixed(" "), overview, edited).fixed(&format!(",mac={mac}{after}"))
 }
 
-/// The fields of a NIC at `prefix` in the body, which start out with the values of `nic`.
-fn with_nic_fields(action: WebUiAction, overview: &ClusterOverview, prefix: &str, nic: &CreateNic) -> WebUiAction {
-    let name = |field: &str| format!("{prefix}{field}");
+/// The fields of a NIC, which start out with the values of `nic`.
+fn with_nic_fields(action: WebUiAction, overview: &ClusterOverview, nic: &CreateNic) -> WebUiAction {
     let mut bridges = FormInputKind::names(None, bridges(overview));
     if !nic.bridge.is_empty() {
         bridges = bridges.preselect(&nic.bridge);
     }
     let trunk = FormInputKind::Setting(nic.trunk.clone().unwrap_or_default());
-    let trunk = FormField::new("VLANs that the guest tags itself", &name("trunk"), ",trunk=", trunk);
+    let trunk = FormField::new("VLANs that the guest tags itself", "trunk", ",trunk=", trunk);
     let model = nic.model.map_or("virtio", model_name);
     action
-        .field("Bridge", &name("bridge"), "", bridges)
-        .with(
-            FormField::new(VLAN, &name("vlan"), ",vlan=", FormInputKind::count_limit(nic.vlan.map(u64::from)))
-                .optional(),
-        )
-        .with(
-            FormField::new("MTU", &name("mtu"), ",mtu=", FormInputKind::count_limit(nic.mtu.map(u64::from))).optional(),
-        )
+        .field("Bridge", "bridge", "", bridges)
+        .with(FormField::new(VLAN, "vlan", ",vlan=", FormInputKind::count_limit(nic.vlan.map(u64::from))).optional())
+        .with(FormField::new("MTU", "mtu", ",mtu=", FormInputKind::count_limit(nic.mtu.map(u64::from))).optional())
         .with(trunk.example("10-30,40").optional())
-        .field("Model", &name("model"), ",model=", FormInputKind::one_of(&["virtio", "e1000e"], model))
+        .field("Model", "model", ",model=", FormInputKind::one_of(&["virtio", "e1000e"], model))
 }
 
 const fn model_name(model: NicModel) -> &'static str {

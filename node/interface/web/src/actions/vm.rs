@@ -176,10 +176,10 @@ fn delete(vm: &VmView) -> WebUiAction {
     let loss = if volumes.is_empty() {
         "It has no volumes".to_owned()
     } else {
-        format!("All data on {} is deleted with it", volumes.join(", "))
+        format!("Its volumes are deleted with it: {}", volumes.join(", "))
     };
     let about = format!(
-        "{loss}. It stays in the recycle bin for a day, unless its space is needed earlier. To keep a volume, detach \
+        "{loss}. The VM stays in the recycle bin for a day, unless its space is needed earlier. To keep a volume, detach \
          it first."
     );
     WebUiAction::new("Delete", format!("Delete {name}"), request, format!("vm delete {name} --volumes"))

@@ -1,6 +1,7 @@
 //! Actions on a volume and its replicas.
 
 use pollux_api::{PoolView, ReplicaView, VolumeView};
+use pollux_display::units::bytes;
 use serde_json::json;
 
 use super::pool_fields::pool_choice;
@@ -57,12 +58,12 @@ pub(crate) fn migrate(overview: &ClusterOverview, volume: &VolumeView) -> Option
 }
 
 pub(crate) fn grow(volume: &VolumeView) -> WebUiAction {
-    verb(volume, "Grow", "grow").about("A volume never shrinks. The guest has to grow its partitions itself.").field(
-        "New size",
-        "size_bytes",
-        " --size ",
-        FormInputKind::Size { unit: 1, value: Some(volume.size_bytes) },
-    )
+    let size = bytes(volume.size_bytes);
+    // A whole number, so that the unit is the same for all volumes.
+    let next_gib = (volume.size_bytes + 1).next_multiple_of(1 << 30);
+    verb(volume, "Grow", "grow")
+        .about(format!("It has {size} now, and never shrinks. The guest has to grow its partitions itself."))
+        .field("New size", "size_bytes", " --size ", FormInputKind::Size { unit: 1, value: Some(next_gib) })
 }
 
 fn rename(volume: &VolumeView) -> WebUiAction {

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use pollux_api::{
     ApiError, CloneVm, ErrorCode, ErrorKind, ExportVolume, ImportExportJobView, ImportImage, ImportMachine, ImportVm,
-    ImportVolume, InstallVm, TransferKind, UserView,
+    ImportVolume, InstallVm, RunningTransferView, TransferKind, UserView,
 };
 use pollux_http::caller::{self, inherit_caller, run_as};
 use pollux_state::{
-    Command, UnixMs, feature_level::HEALING_SINCE, id::OpId, job::NodeJob, limits::JOB_REQUEST_MAX,
+    ClusterState, Command, UnixMs, feature_level::HEALING_SINCE, id::OpId, job::NodeJob, limits::JOB_REQUEST_MAX,
     text_sanitizing::sanitize,
 };
 use serde::{Deserialize, Serialize};
@@ -126,6 +126,22 @@ fn title(view: &ImportExportJobView) -> String {
         (None, TransferKind::Import) => format!("the import of volume {} from {}", view.volume, view.path),
         (None, TransferKind::Export) => format!("the export of volume {} to {}", view.volume, view.path),
     }
+}
+
+/// The jobs of all nodes.
+pub(crate) fn running_transfers(state: &ClusterState) -> Vec<RunningTransferView> {
+    let summary = |job: &NodeJob| {
+        let view = JobRecord::of(job)?.view();
+        Some(RunningTransferView {
+            node: state.nodes.get(&job.owner.node)?.name.clone(),
+            id: view.id,
+            what: job.title.clone(),
+            original: (view.kind == TransferKind::Clone).then_some(view.path),
+            user: view.user,
+            started: view.started,
+        })
+    };
+    state.jobs.values().filter_map(summary).collect()
 }
 
 impl TransferService {
