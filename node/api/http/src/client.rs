@@ -249,7 +249,13 @@ impl ApiClient {
             path = with_query(&path, &format!("after={after}"));
         }
         if let Some(vm) = vm {
-            path = with_query(&path, &format!("vm={}&with_volumes=true", segment(vm)));
+            path = with_query(&path, &format!("vm={}", segment(vm)));
+            let request = HttpClientRequest::new(Method::GET, with_query(&path, "with_volumes=true"));
+            match self.call(request.waiting(wait)).await {
+                // An older daemon does not know that parameter.
+                Err(error) if error.code == ErrorCode::InvalidArgument => {}
+                reply => return parse(&reply?),
+            }
         }
         parse(&self.call(HttpClientRequest::new(Method::GET, path).waiting(wait)).await?)
     }
