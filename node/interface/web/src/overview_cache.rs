@@ -33,9 +33,12 @@ impl CachedOverview {
 /// Shared by all open pages, since an overview queries every node.
 pub(crate) struct OverviewCache {
     pub(crate) backend: Arc<dyn ApiBackend>,
-    /// By the tags to which their users are limited.
-    last: Mutex<HashMap<Vec<String>, OverviewSlot>>,
+    /// Users without limits share the one under `None`.
+    last: Mutex<HashMap<Option<LimitedUser>, OverviewSlot>>,
 }
+
+/// The name of a user who sees only some tags, and only their own imports and clones; and those tags.
+type LimitedUser = (String, Vec<String>);
 
 type OverviewSlot = Arc<Mutex<Option<CachedOverview>>>;
 
@@ -54,8 +57,8 @@ impl OverviewCache {
     pub(crate) async fn overview(&self, is_refresh: bool) -> Result<Arc<ClusterOverview>, ApiError> {
         let requested = Instant::now();
         read(async {
-            let tags = caller::current().map(|user| user.tags).unwrap_or_default();
-            let slot = self.last.lock().await.entry(tags).or_default().clone();
+            let limited = caller::current().filter(|user| !user.tags.is_empty()).map(|user| (user.name, user.tags));
+            let slot = self.last.lock().await.entry(limited).or_default().clone();
             // The slot stays locked during the read, so that concurrent requests wait for it and can share its result.
             let mut last = slot.lock().await;
             if let Some(cached) = &*last
