@@ -158,6 +158,8 @@ pub const PEER_CHECK_SINCE: u32 = 8;
 pub const USAGE_HISTORY_SINCE: u32 = 8;
 /// A VM can be cloned in one step, and its volumes can be held for that.
 pub const VM_CLONES_SINCE: u32 = 8;
+/// A volume remembers whether a guest has run with it.
+pub const BOOTED_VOLUMES_SINCE: u32 = 8;
 /// The cluster can have a default pool.
 pub const DEFAULT_POOL_SINCE: u32 = 8;
 /// The old replica of a finished storage migration leaves the in-sync set without an event.

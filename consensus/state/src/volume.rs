@@ -117,6 +117,10 @@ pub struct Volume {
     /// The VM that it was named after, until one of the two was renamed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub named_after: Option<VmId>,
+    /// Whether a guest may have run with this content: a VM has started with it, or it comes from a backup. Snapshots
+    /// and clones inherit it. Unknown for a volume from before [`crate::feature_level::BOOTED_VOLUMES_SINCE`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub has_booted: Option<bool>,
 }
 
 fn is_zero(count: &u8) -> bool {

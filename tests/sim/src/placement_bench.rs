@@ -161,6 +161,7 @@ fn disk(number: u64, nodes: [u64; 2]) -> Volume {
         missing_replica_count: 0,
         mismatched: Default::default(),
         user_placement_index: None,
+        has_booted: None,
         named_after: None,
         restore: None,
         snapshot: None,

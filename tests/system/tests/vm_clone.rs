@@ -155,3 +155,26 @@ fn clone_avoids_a_dead_host_and_keeps_its_redundancy() {
     assert_eq!(places(&cluster, "twin-data"), ["n2:fast", "n1:fast"]);
     assert_eq!(cluster.run("n1", "vm show twin").json::<Value>()["home"], "n1");
 }
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn clone_of_several_disks_stops_before_the_pool_is_full() {
+    let cluster = TestCluster::start(1);
+    cluster.add_pools();
+    let pool = cluster.small_pool("n1", 96 << 20);
+    let image = cluster.dir("n1").join("disk.img");
+    // Either disk would fit.
+    fs::write(&image, vec![0x5a; 52 << 20]).unwrap();
+    for name in ["one", "two"] {
+        let import = format!("volume import {name} --from {} --format raw --pool n1:fast", image.display());
+        let _ = cluster.run("n1", &import).code(exit::OK);
+    }
+    let _ = cluster.run("n1", "vm create web --volume one --volume two --no-start").code(exit::OK);
+
+    let refused = cluster.run("n1", "vm clone web twin --pool n1:small");
+
+    refused.assert_refused(exit::FAILED, &["does not fit into the clone's pools"]);
+    assert_eq!(names(&cluster, "volume"), ["one", "two"]);
+    drop(cluster);
+    pool.wait_detached();
+}

@@ -226,6 +226,7 @@ impl LogEntryApplier<'_> {
             if let Some(volume) = self.state.volumes.get_mut(&id) {
                 volume.bump_generation();
             }
+            self.set_has_booted(id, true);
         }
     }
 

@@ -91,6 +91,7 @@ impl LogEntryApplier<'_> {
         let created = self.create_volume(name, size, pools)?;
         let id = self.state.last_volume_id;
         self.volume_mut(id)?.restore = Some(restore.clone().into());
+        self.set_has_booted(id, true);
         // The bitmap may be empty from the start.
         self.finish_restore_if_complete(id)?;
         Ok(created)

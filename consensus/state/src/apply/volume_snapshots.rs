@@ -104,7 +104,7 @@ impl LogEntryApplier<'_> {
             generation: expect,
             taken_at,
         };
-        let created = self.create_copy(&sources, &name, volume.size, Some(snapshot))?;
+        let created = self.create_copy(id, &sources, &name, Some(snapshot))?;
         self.record_event(EventSubject::volume(created), format!("snapshot {name} is being taken"));
         Ok(ApplyOutcome::VolumeCreated(created))
     }
@@ -153,7 +153,7 @@ impl LogEntryApplier<'_> {
         let sources = usable_sources(snapshot, chosen)?;
 
         let text = format!("volume {name} was created as a clone of {}", snapshot.name);
-        let created = self.create_copy(&sources, name, snapshot.size, None)?;
+        let created = self.create_copy(id, &sources, name, None)?;
         self.record_event(EventSubject::volume(created), text);
         Ok(ApplyOutcome::VolumeCreated(created))
     }
@@ -280,17 +280,20 @@ impl LogEntryApplier<'_> {
     /// Creates a snapshot, or a clone if `snapshot` is `None`, with a copy of each of `sources` in the same pool.
     fn create_copy(
         &mut self,
+        original: VolumeId,
         sources: &[(ReplicaId, PoolId)],
         name: &str,
-        size: u64,
         snapshot: Option<VolumeSnapshot>,
     ) -> Result<VolumeId, Refusal> {
         let max = ClusterLimits::at_level(self.state.level).volumes;
         if self.state.volumes.len() >= max {
             return Err(Refusal::limit_reached("volumes, snapshots included", max));
         }
+        let &Volume { size, has_booted, .. } = self.volume(original)?;
         let replicas = self.allocate_copies(sources);
-        Ok(self.new_volume(name, size, replicas, snapshot))
+        let id = self.new_volume(name, size, replicas, snapshot);
+        self.volume_mut(id)?.has_booted = has_booted;
+        Ok(id)
     }
 
     /// Allocates a replica in the pool of each source. Its node then creates it as a copy of that source.

@@ -14,7 +14,7 @@ use super::{
 use crate::{
     annotations::AnnotationChange,
     command::{ApplyOutcome, Refusal},
-    feature_level::{LOCKSTEP_GROW_SINCE, ONLINE_GROW_SINCE},
+    feature_level::{BOOTED_VOLUMES_SINCE, LOCKSTEP_GROW_SINCE, ONLINE_GROW_SINCE},
     id::{Generation, PoolId, ReplicaId, VolumeId},
     limits::{ClusterLimits, INITIAL_REPLICAS_MAX},
     text_sanitizing::size as sized,
@@ -41,9 +41,18 @@ impl LogEntryApplier<'_> {
             replicas.insert(self.next_replica_id(), Replica::pending(*pool));
         }
         let id = self.new_volume(name, size, replicas, None);
+        self.set_has_booted(id, false);
         let text = format!("volume {name} of {} was created in {}", sized(size), self.pool_locations(pools));
         self.record_event(EventSubject::volume(id), text);
         Ok(ApplyOutcome::VolumeCreated(id))
+    }
+
+    pub(super) fn set_has_booted(&mut self, id: VolumeId, has_booted: bool) {
+        if self.state.level >= BOOTED_VOLUMES_SINCE
+            && let Some(volume) = self.state.volumes.get_mut(&id)
+        {
+            volume.has_booted = Some(has_booted);
+        }
     }
 
     fn check_initial_pools(&self, pools: &[PoolId]) -> Result<(), Refusal> {
@@ -105,6 +114,7 @@ impl LogEntryApplier<'_> {
             mismatched: BTreeSet::new(),
             user_placement_index: None,
             named_after: None,
+            has_booted: None,
             restore: None,
             annotations: None,
             image: None,

@@ -770,6 +770,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
         missing_replica_count: u8::MAX,
         user_placement_index: Some(u64::MAX),
         named_after: Some(VmId(u64::MAX)),
+        has_booted: Some(false),
         replicas,
         set_version: u64::MAX,
         authoritative_replica: ReplicaId(u64::MAX),

@@ -155,6 +155,9 @@ pub struct ImportExportJobView {
     /// The remote user who started it.
     #[serde(default)]
     pub user: Option<String>,
+    /// The parts of the original's cloud-init configuration that a clone does not repeat.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub left_out: Vec<String>,
 }
 
 impl ImportExportJobView {

@@ -162,6 +162,11 @@ fn new_identity_reaches_cloud_init() {
     };
     let original_seed = seed("web");
 
+    for name in ["first", "second"] {
+        cluster.run(&format!("vm clone web {name}")).success();
+        assert!(seed(name).contains("runcmd"), "no guest has run it yet");
+    }
+
     let restored = cluster.json("backup restore web --as copy --new-identity");
     let mac = restored["vm"]["nics"][0]["mac"].as_str().unwrap();
     assert_ne!(original["nics"][0]["mac"], mac);
@@ -172,4 +177,8 @@ fn new_identity_reaches_cloud_init() {
     cluster.run("vm delete web --volumes --yes").success();
     cluster.run("backup restore web").success();
     assert!(seed("web") == original_seed, "without the flag it is the same machine");
+
+    // This VM has never started either, but the one in a backup usually has.
+    assert_eq!(cluster.json("vm clone web third")["left_out"], serde_json::json!(["runcmd"]));
+    assert!(!seed("third").contains("runcmd"));
 }

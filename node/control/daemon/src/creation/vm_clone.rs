@@ -10,7 +10,7 @@ use pollux_http::Snapshots as _;
 use pollux_state::{
     ClusterState, Command, UnixMs, VolumeCommand,
     feature_level::VM_CLONES_SINCE,
-    id::VolumeId,
+    id::{PoolId, VolumeId},
     limits::INITIAL_REPLICAS_MAX,
     validation::check_name,
     vm::{DesiredVmState, DiskRole, Vm},
@@ -29,7 +29,7 @@ use crate::{
         find_pool_ids, transfers::durable_job::PendingJob, vm_creation_journal::VmCreationJournal,
         volume_names::check_volume_name_length,
     },
-    vms::clone_identity::has_never_booted,
+    vms::clone_identity::never_booted,
 };
 
 /// A clone that the cluster would accept.
@@ -53,13 +53,20 @@ fn volumes_to_clone<'a>(state: &'a ClusterState, vm: &Vm) -> Vec<&'a Volume> {
     own.filter_map(|disk| state.volumes.get(&disk.volume)).collect()
 }
 
+/// The pools of the in-sync replicas, but not the one that a storage migration has just replaced.
+fn current_pools(volume: &Volume) -> impl Iterator<Item = PoolId> {
+    let moved = volume.migration.as_ref().filter(|migration| volume.in_sync.contains(&migration.to));
+    let vacated = moved.map(|migration| migration.from);
+    let staying = volume.in_sync.iter().filter(move |id| Some(**id) != vacated);
+    staying.filter_map(|id| volume.replicas.get(id)).map(|replica| replica.pool)
+}
+
 /// The pools of the original's working replicas, and others in place of those that it lacks.
 fn pools_like(state: &ClusterState, pools: &[PoolView], original: &Volume) -> Vec<String> {
     let wanted = state.wanted_replicas(original).min(INITIAL_REPLICAS_MAX);
     let ready = |place: String| pools.iter().find(|pool| pool.place == place && pool.state == PoolState::Ready);
-    let in_sync = original.in_sync.iter().filter_map(|id| original.replicas.get(id));
-    let mut chosen: Vec<_> =
-        in_sync.filter_map(|replica| ready(state.pool_location(replica.pool))).take(INITIAL_REPLICAS_MAX).collect();
+    let working = current_pools(original).filter_map(|pool| ready(state.pool_location(pool)));
+    let mut chosen: Vec<_> = working.take(INITIAL_REPLICAS_MAX).collect();
     while chosen.len() < wanted
         && let Some(next) = PoolView::best_beside(pools, &chosen)
     {
@@ -150,7 +157,7 @@ impl TransferService {
         Ok(ClonePlan {
             original: vm.clone(),
             can_share_data: request.pools.is_empty() && keeps_pools && self.can_share_data(&state, &originals).await,
-            repeats_cloud_init: request.with_cloud_init || has_never_booted(&vm.phase, &originals),
+            repeats_cloud_init: request.with_cloud_init || never_booted(&state, &vm.phase, &originals),
             volumes: originals.iter().map(|original| original.id).zip(volumes).collect(),
             name: request.to,
         })
@@ -182,7 +189,9 @@ impl TransferService {
         job.set_phase("creating");
         let ids: BTreeMap<_, _> = plan.volumes.iter().map(|(original, _)| *original).zip(created).collect();
         let spec = self.snapshots.clone_spec(&plan.original, &plan.name, &ids);
-        self.snapshots.create_cloned_vm(&plan.original, spec, plan.repeats_cloud_init).await.map(drop)
+        let left_out = self.snapshots.create_cloned_vm(&plan.original, spec, plan.repeats_cloud_init).await?;
+        job.update(|view| view.left_out = left_out.unwrap_or_default());
+        Ok(())
     }
 
     /// Returns the new volumes, in the order of the plan.
@@ -222,5 +231,28 @@ impl TransferService {
         {
             tracing::warn!(vm, snapshot = snapshot.name, %error, "cannot delete the temporary snapshot of a clone");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pollux_fixtures::state::volume;
+    use pollux_state::{
+        id::{OpId, ReplicaId},
+        volume::StorageMigration,
+    };
+
+    use super::*;
+
+    #[test]
+    fn clone_goes_where_a_moving_volume_ends_up() {
+        let pools = |in_sync: &[u64]| {
+            let migration =
+                StorageMigration { op: OpId([1; 16]), from: ReplicaId(1), to: ReplicaId(3), verified: None };
+            let moving = Volume { migration: Some(migration), ..volume(&[1, 2, 3], in_sync) };
+            current_pools(&moving).map(|pool| pool.0).collect::<Vec<_>>()
+        };
+        assert_eq!(pools(&[1, 2]), [1, 2]);
+        assert_eq!(pools(&[1, 2, 3]), [2, 3]);
     }
 }

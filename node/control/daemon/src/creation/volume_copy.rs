@@ -12,10 +12,10 @@ use std::{ops::Range, time::Duration};
 use futures::future::select_all;
 use pollux_api::{ApiError, ErrorCode};
 use pollux_disk::{BlockBackend as _, DiskError, ReadSegment};
-use pollux_image::{DiskCopyWriter, DiskDigest, ImageConvertProgress, data_pieces, verify_received};
+use pollux_image::{DiskCopyWriter, DiskDigest, ImageConvertError, ImageConvertProgress, data_pieces, verify_received};
 use pollux_pools::HeldIdleVolume;
 use pollux_state::{
-    id::VolumeId,
+    id::{PoolId, VolumeId},
     vm::Vm,
     volume::{Volume, VolumeHoldPurpose},
 };
@@ -48,8 +48,7 @@ enum Source<'a> {
 /// A new volume.
 struct Target {
     hold: HeldIdleVolume,
-    /// The data that its pools can take.
-    data_max: u64,
+    pools: Vec<PoolId>,
 }
 
 type Progress = watch::Sender<ImageConvertProgress>;
@@ -80,9 +79,8 @@ impl CreationService {
         let mut targets = Vec::new();
         let copying = async {
             for (_, volume) in volumes {
-                let data_max = self.writable_bytes(&volume.pools).await?;
                 let id = self.create_empty(volume, journal).await?;
-                targets.push(Target { hold: self.hold_new_volume(id).await?, data_max });
+                targets.push(Target { hold: self.hold_new_volume(id).await?, pools: volume.pools.clone() });
                 created.push(id);
             }
 
@@ -209,13 +207,14 @@ impl CreationService {
     ) -> Result<DiskDigest, ApiError> {
         let bandwidth = self.local.require_volumes()?.bulk_bandwidth();
         let size = target.hold.disk().size();
-        let mut writer = DiskCopyWriter::new(target.data_max);
+        // Only now, since the VM's other volumes may have gone into the same pools.
+        let mut writer = DiskCopyWriter::new(self.writable_bytes(&target.pools).await?);
         for start in (0..size).step_by(READ_BYTES as usize) {
             let end = size.min(start + u64::from(READ_BYTES));
             let segments = source.read(start..end).await?;
             let data_bytes = ReadSegment::data_bytes(&segments);
             bandwidth.acquire(data_bytes).await;
-            writer.write(target.hold.disk(), data_pieces(start, segments)).await.map_err(convert_error)?;
+            writer.write(target.hold.disk(), data_pieces(start, segments)).await.map_err(write_error)?;
             progress.send_modify(|now| {
                 now.read_bytes += end - start;
                 now.written_bytes += data_bytes;
@@ -227,6 +226,14 @@ impl CreationService {
 
 fn try_again(message: String) -> ApiError {
     ApiError::new(ErrorCode::ConcurrentModification, message).hint("nothing was kept; try again")
+}
+
+fn write_error(error: ImageConvertError) -> ApiError {
+    if matches!(error, ImageConvertError::TooMuchData { .. }) {
+        return ApiError::new(ErrorCode::InsufficientSpace, "the VM's data does not fit into the clone's pools")
+            .hint("nothing was kept; free space there, or choose other pools");
+    }
+    convert_error(error)
 }
 
 /// The start of a VM takes its volumes from whoever holds them.

@@ -171,29 +171,22 @@ pub(crate) fn seed_candidates(state: &ClusterState, spec: &VmSpec) -> Vec<Volume
     spec.data_disks().map(|disk| disk.volume).filter(fits).collect()
 }
 
-/// True if certainly no guest had run the cloud-init configuration when these snapshots were taken: the VM never
-/// started, and an earlier VM booting with the same seed disk would have raised its generation. `phase` is the VM's
-/// current phase.
-pub(crate) fn never_booted(state: &ClusterState, phase: &VmOwnershipPhase, snapshots: &[&Volume]) -> bool {
-    let is_unused = |seed: &&Volume| {
-        let Some(taken) = &seed.snapshot else { return false };
-        let all = state.volumes.values().filter_map(|volume| volume.snapshot.as_ref());
-        let earlier = all
-            .filter(|other| other.source_volume == taken.source_volume && other.generation < taken.generation)
-            .count() as u64;
-        // Creating the VM and taking snapshots raise the generation by known amounts. Anything more may be a boot.
-        taken.generation.0 <= UNUSED_GENERATION + earlier * GENERATIONS_PER_SNAPSHOT
-    };
+/// True if certainly no guest has run the cloud-init configuration in these volumes or snapshots of a VM, whose current
+/// phase is `phase`.
+pub(crate) fn never_booted(state: &ClusterState, phase: &VmOwnershipPhase, volumes: &[&Volume]) -> bool {
     let never_started = matches!(phase, VmOwnershipPhase::Stopped { cause: VmStopCause::NeverStarted });
     // Seed disks are recognised by their fixed size.
-    never_started && snapshots.iter().filter(|snapshot| snapshot.size == DISK_BYTES as u64).all(is_unused)
+    let mut seeds = volumes.iter().filter(|volume| volume.size == DISK_BYTES as u64);
+    never_started && seeds.all(|seed| !seed.has_booted.unwrap_or_else(|| generation_shows_use(state, seed)))
 }
 
-/// The same for a VM's volumes as they are now.
-pub(crate) fn has_never_booted(phase: &VmOwnershipPhase, volumes: &[&Volume]) -> bool {
-    let never_started = matches!(phase, VmOwnershipPhase::Stopped { cause: VmStopCause::NeverStarted });
-    let mut seeds = volumes.iter().filter(|volume| volume.size == DISK_BYTES as u64);
-    never_started && seeds.all(|seed| seed.generation.0 < UNUSED_GENERATION)
+/// For a seed disk from an older release: creating the VM and taking snapshots raise the generation by known amounts.
+/// Anything more may be a boot.
+fn generation_shows_use(state: &ClusterState, seed: &Volume) -> bool {
+    let Some(taken) = &seed.snapshot else { return seed.generation.0 >= UNUSED_GENERATION };
+    let all = state.volumes.values().filter_map(|volume| volume.snapshot.as_ref());
+    let earlier = all.filter(|other| other.source_volume == taken.source_volume && other.generation < taken.generation);
+    taken.generation.0 > UNUSED_GENERATION + earlier.count() as u64 * GENERATIONS_PER_SNAPSHOT
 }
 
 #[cfg(test)]
@@ -306,5 +299,9 @@ mod tests {
         // An earlier VM got it, started, stopped and lost it.
         let used = snapshot(2, 8);
         assert!(!never_booted(&state(&[&used]), &new, &[&used]));
+
+        // What the cluster has recorded counts more than the generation.
+        assert!(never_booted(&state(&[]), &new, &[&Volume { has_booted: Some(false), ..used }]));
+        assert!(!never_booted(&state(&[]), &new, &[&Volume { has_booted: Some(true), ..first }]));
     }
 }

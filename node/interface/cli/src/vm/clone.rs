@@ -59,9 +59,12 @@ pub(super) async fn run(context: &CliContext, verb: CloneVmArgs) -> Result<(), C
 
 fn result_text(job: &ImportExportJobView) -> String {
     let ImportExportJobView { path: original, volume: clone, .. } = job;
-    if job.ended() {
-        format!("VM {clone} is a clone of {original}; start it with `pollux vm start {clone}`\n")
-    } else {
-        format!("VM {original} is being cloned to {clone}; see `pollux events`\n")
+    if !job.ended() {
+        return format!("VM {original} is being cloned to {clone}; see `pollux events`\n");
     }
+    let omitted = match &job.left_out[..] {
+        [] => String::new(),
+        keys => format!("Omitted from the cloud-init configuration of {original}: {}\n", keys.join(", ")),
+    };
+    format!("VM {clone} is a clone of {original}; start it with `pollux vm start {clone}`\n{omitted}")
 }

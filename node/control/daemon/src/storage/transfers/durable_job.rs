@@ -113,6 +113,7 @@ impl JobRecord {
             read_bytes: 0,
             total_bytes: 0,
             written_bytes: 0,
+            left_out: Vec::new(),
             started: self.started,
             error: None,
         }
