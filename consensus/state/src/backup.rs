@@ -27,17 +27,7 @@ use crate::{
     vm::Vm,
 };
 
-/// Identifies a repository in this cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct RepositoryId(pub u64);
-
-/// Identifies a backup job.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct BackupJobId(pub u64);
-
-/// Identifies a task. Later tasks have higher numbers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct BackupTaskId(pub u64);
+pub use crate::backup_ids::{BackupJobId, BackupTaskId, RepositoryId};
 
 /// The random name of secrets, such as a repository's key, which only the hosts' state directories hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -36,6 +36,7 @@ pub mod access_scope;
 pub mod annotations;
 pub mod apply;
 pub mod backup;
+mod backup_ids;
 pub mod chaos;
 pub mod collections;
 pub mod command;

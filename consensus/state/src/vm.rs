@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub use self::spec::{VmSpec, VmSpecChange};
 use crate::{
     UnixMs,
-    backup::RepositoryId,
+    backup_ids::RepositoryId,
     failure_detector::DOWN_AFTER_MS,
     hot_add::{DimmSlots, VmSize},
     id::{Generation, MacAddr, NodeId, OpId, Owner, VmId, VolumeId},

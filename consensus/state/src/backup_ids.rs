@@ -1,0 +1,15 @@
+//! The IDs of backup repositories, jobs and tasks.
+
+use serde::{Deserialize, Serialize};
+
+/// Identifies a repository in this cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct RepositoryId(pub u64);
+
+/// Identifies a backup job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct BackupJobId(pub u64);
+
+/// Identifies a task. Later tasks have higher numbers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct BackupTaskId(pub u64);
