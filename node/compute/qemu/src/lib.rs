@@ -81,7 +81,7 @@ pub use pci_devices::{CDROM_DRIVES, CdromNbdSocket, DISKS_MAX, DiskNbdSocket, NI
 pub use qmp::{PendingQmpReply, QmpClient, QmpError, QmpEvent, QmpMigrationError};
 pub use ram_block_addresses::RamBlockError;
 pub use ram_section::with_video;
-pub use rescue::{OrphanedMachine, RescueDescriptor, RescueDescriptors, RescueError, RescueMailbox};
+pub use rescue::{OrphanedMachine, RescueDescriptor, RescueDescriptors, RescueError, RescueMailbox, RescuedMachine};
 pub use secure_boot::has_keys;
 pub use spawner::{QemuSpawnError, QemuSpawner};
 pub use syscall_injection::DirtyTrackingUnavailable;

@@ -54,6 +54,16 @@ pub struct OrphanedMachine {
     qmp: QmpClient,
 }
 
+/// A machine that its rescuer has saved.
+#[derive(Debug)]
+pub struct RescuedMachine {
+    /// The device state, which includes the video memory.
+    pub devices: Bytes,
+    /// QEMU had stopped the guest for a failed disk request. It then saves KVM's clock as it is at the save, whereas
+    /// that of a paused guest dates from the pause.
+    pub is_disk_failed: bool,
+}
+
 impl OrphanedMachine {
     /// Takes control of the machine, and pauses its guest.
     ///
@@ -76,17 +86,18 @@ impl OrphanedMachine {
         Ok(machine)
     }
 
-    /// Returns the device state, which includes the video memory. A driver that is setting up a device gets up to
-    /// `driver_timeout` for that (safety rule 24). Whatever the result, the machine must be killed next.
+    /// Saves the machine. A driver that is setting up a device gets up to `driver_timeout` for that (safety rule 24).
+    /// Whatever the result, the machine must be killed next.
     ///
     /// # Errors
     /// See [`RescueError`].
-    pub async fn save(self, driver_timeout: Duration) -> Result<Bytes, RescueError> {
+    pub async fn save(self, driver_timeout: Duration) -> Result<RescuedMachine, RescueError> {
         let saving = async {
             self.wait_for_last_commands().await?;
-            self.stop_at_safe_point(driver_timeout).await?;
+            let status = self.stop_at_safe_point(driver_timeout).await?;
             self.replace_disks().await?;
-            Ok(migrate_to_pipe(&self.qmp, &self.name).await?)
+            let devices = migrate_to_pipe(&self.qmp, &self.name).await?;
+            Ok(RescuedMachine { devices, is_disk_failed: matches!(status, QemuMachineStatus::DiskFailed) })
         };
         let connection_ends = async { while self.qmp.next_event().await.is_some() {} };
         tokio::select! {
@@ -108,12 +119,13 @@ impl OrphanedMachine {
     }
 
     /// Stops the guest for good, in a state that QEMU can save and from which its drivers can continue.
-    async fn stop_at_safe_point(&self, driver_timeout: Duration) -> Result<(), RescueError> {
+    async fn stop_at_safe_point(&self, driver_timeout: Duration) -> Result<QemuMachineStatus, RescueError> {
         let deadline = Instant::now() + driver_timeout;
         let mut devices = DeviceStateFile::share(&self.qmp).await?;
         loop {
             self.execute("stop").await?;
-            let must_run = match QemuMachineStatus::from_reply(&self.execute("query-status").await?) {
+            let status = QemuMachineStatus::from_reply(&self.execute("query-status").await?);
+            let must_run = match &status {
                 // QEMU refuses a second save until the guest has run.
                 QemuMachineStatus::Paused(status) if status == "postmigrate" => true,
                 QemuMachineStatus::Paused(status) if status == "paused" => {
@@ -125,11 +137,11 @@ impl OrphanedMachine {
                 QemuMachineStatus::Running => continue,
                 QemuMachineStatus::Incoming => return Err(RescueError::GuestEnded("inmigrate".to_owned())),
                 QemuMachineStatus::Paused(status) | QemuMachineStatus::Failed(status) => {
-                    return Err(RescueError::GuestEnded(status));
+                    return Err(RescueError::GuestEnded(status.clone()));
                 }
             };
             if !must_run {
-                return Ok(());
+                return Ok(status);
             }
 
             self.execute("cont").await?;

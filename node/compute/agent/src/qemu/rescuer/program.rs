@@ -128,7 +128,10 @@ async fn rescue(RescuerArguments { vm, cgroups, settings }: &RescuerArguments) -
     let saving = async {
         let machine = OrphanedMachine::pause(vm.to_string(), &mut descriptors).await?;
         let paused_at = monotonic();
-        Ok::<_, RescueError>((machine.save(DEVICE_INIT_TIMEOUT).await?, paused_at))
+        let saved = machine.save(DEVICE_INIT_TIMEOUT).await?;
+        // The next daemon sets the guest's clock forward by the time since then, and must not set it ahead.
+        let clock_stopped_at = if saved.is_disk_failed { monotonic() } else { paused_at };
+        Ok::<_, RescueError>((saved.devices, clock_stopped_at))
     };
     let (devices, paused_at) = tokio::time::timeout(RESCUE_TIMEOUT, saving).await.map_err(|_| GuestLoss::Timeout)??;
 
