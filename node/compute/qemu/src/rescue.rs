@@ -87,7 +87,7 @@ impl OrphanedMachine {
     }
 
     /// Saves the machine. A driver that is setting up a device gets up to `driver_timeout` for that (safety rule 24).
-    /// Whatever the result, the machine must be killed next.
+    /// The machine must be killed next, even after an error.
     ///
     /// # Errors
     /// See [`RescueError`].
