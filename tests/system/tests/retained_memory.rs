@@ -17,14 +17,6 @@ fn boot_busy_guest(cluster: &TestCluster) -> (TestGuestClient, String) {
     (guest, boot)
 }
 
-/// The same, and it writes to its disk. An idle volume may notice a restart of its replica's daemon only in the next
-/// pair's first epoch, which ends that pair, too.
-fn boot_writing_guest(cluster: &TestCluster) -> (TestGuestClient, String) {
-    let (guest, boot) = boot_busy_guest(cluster);
-    guest.start_disk_workload(16, 20);
-    (guest, boot)
-}
-
 /// The lines of a node's log with these words.
 fn grep_log(cluster: &TestCluster, node: &str, text: &str) -> Vec<String> {
     cluster.host(node).log_tail(usize::MAX).lines().filter(|line| line.contains(text)).map(str::to_owned).collect()
@@ -64,7 +56,7 @@ fn cut(cluster: &TestCluster, link: &str) {
 #[ignore = "slow: deploy/test --all"]
 fn a_node_that_returns_soon_gets_only_what_has_changed() {
     let cluster = TestCluster::start(3);
-    let (guest, boot) = boot_writing_guest(&cluster);
+    let (guest, boot) = boot_busy_guest(&cluster);
     let full_copy = pages_copied(&cluster, "n1");
     let monitor = cluster.monitor(&guest);
     monitor.wait_first_acks();
@@ -124,7 +116,7 @@ fn large_initial_copy_is_abandoned_for_returning_node() {
 #[test]
 fn untracked_pages_are_found_before_protection() {
     let cluster = TestCluster::start(3);
-    let (guest, boot) = boot_writing_guest(&cluster);
+    let (guest, boot) = boot_busy_guest(&cluster);
     pair_after_fault(&cluster, |owner, secondary| {
         let _forgets = FailpointGuard::arm(&cluster, owner, Failpoint::ForgetTrace);
         cluster.kill(secondary);

@@ -380,6 +380,23 @@ async fn volume_grows_once_a_hung_replica_is_evicted() {
 }
 
 #[tokio::test]
+async fn session_check_fails_for_a_replica_that_is_lost_before_it_answers() {
+    let (fixture, mut volume, handle) = running().await;
+    assert!(poll_while(&mut volume, handle.check_session(R2)).await);
+
+    fixture.inner.hung.send_replace([R2].into());
+    let mut checking = Box::pin(handle.check_session(R2));
+    assert!(futures::poll!(&mut checking).is_pending());
+    // Requests are handled in order, so the first check has reached its replica by now.
+    assert!(poll_while(&mut volume, handle.check_session(R1)).await);
+    assert!(futures::poll!(&mut checking).is_pending());
+    fixture.inner.cut.send_replace([R2].into());
+
+    assert!(!poll_while(&mut volume, checking).await);
+    assert!(!poll_while(&mut volume, handle.check_session(R2)).await, "it is out of sync");
+}
+
+#[tokio::test]
 async fn replica_in_full_pool_backs_off_and_rejoins() {
     let (fixture, mut volume, handle) = running().await;
     write(&mut volume, 0, 1, 4096).await.unwrap();

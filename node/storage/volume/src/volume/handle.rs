@@ -83,6 +83,8 @@ pub(super) enum VolumeControlRequest {
     Prefer(Vec<ReplicaId>),
     /// The log has decided that the volume has this size.
     Grow { size: u64, done: oneshot::Sender<()> },
+    /// Ask this replica for any answer.
+    CheckSession { replica: ReplicaId, answered: oneshot::Sender<()> },
     /// Put everything on stable storage.
     Flush { done: oneshot::Sender<bool> },
     /// Nothing is in flight and nothing more will come: put everything on stable storage.
@@ -249,6 +251,7 @@ impl Volume {
             VolumeControlRequest::BackgroundCopy(is_background) => self.throttle.is_background = is_background,
             VolumeControlRequest::Prefer(prefer) => self.apply(MirrorInput::SetReadPreference(prefer)),
             VolumeControlRequest::Grow { size, done } => self.grow(size, done),
+            VolumeControlRequest::CheckSession { replica, answered } => self.check_session(replica, answered),
             VolumeControlRequest::Flush { done } => self.flush_for_owner(done),
             VolumeControlRequest::HandOver { until, reply } => {
                 self.handing_over = Some((until, reply));

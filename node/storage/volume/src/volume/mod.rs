@@ -20,6 +20,7 @@ mod replica_connections;
 mod resize;
 mod resync_rate;
 mod resync_slots;
+mod session_check;
 mod start;
 
 use std::{
@@ -51,6 +52,7 @@ use self::{
     resize::PendingVolumeResize,
     resync_rate::ResyncThrottle,
     resync_slots::ResyncTurn,
+    session_check::PendingSessionCheck,
 };
 use crate::{
     range_digest,
@@ -84,6 +86,7 @@ pub struct Volume {
     comparison: Option<(u64, watch::Sender<ReplicaComparison>)>,
     /// A new size that not all replicas have yet.
     resize: Option<PendingVolumeResize>,
+    session_checks: BTreeMap<ReplicaOpTag, PendingSessionCheck>,
     barrier: Option<Barrier>,
     last_barrier: u64,
 

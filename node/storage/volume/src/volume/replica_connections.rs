@@ -34,6 +34,8 @@ const RETRY_MS: Millis = 250;
 const RETRY_MS_MAX: Millis = 5_000;
 /// Tags of requests that do not come from the mirror, kept apart from the mirror's own.
 const INTERNAL_TAGS: u64 = 1 << 63;
+/// The length of a read that only tests a replica, in bytes.
+pub(super) const PROBE_BYTES: u64 = 512;
 
 /// The connection state of each of a volume's replicas.
 pub(super) struct ReplicaConnections {
@@ -345,7 +347,8 @@ impl Volume {
                 self.on_reply(reply);
                 self.responder = None;
             } else {
-                self.on_probe_reply(&reply);
+                self.on_size_probed(&reply);
+                self.on_session_checked(reply.tag);
             }
         }
         self.replies = done;
@@ -356,6 +359,13 @@ impl Volume {
             self.apply(MirrorInput::Disconnected { replica, reason: why });
         }
         progress
+    }
+
+    /// Forgets the probes of a replica whose session has ended: they get no answers.
+    pub(super) fn cancel_probes(&mut self, replica: ReplicaId) {
+        self.cancel_size_probes(replica);
+        // Dropping the sender tells the caller.
+        self.session_checks.retain(|_, check| check.replica != replica);
     }
 
     /// Begins to reopen the sessions with all healthy replicas. [`Self::poll_take_back`] continues.

@@ -9,11 +9,8 @@ use pollux_mirror::{MirrorInput, ReplicaOpTag};
 use pollux_wire::id::ReplicaId;
 use tokio::sync::oneshot;
 
-use super::{Volume, VolumeHandle, handle::VolumeControlRequest};
+use super::{Volume, VolumeHandle, handle::VolumeControlRequest, replica_connections::PROBE_BYTES};
 use crate::replica_client::ReplicaReply;
-
-/// Bytes read at the new end.
-const PROBE_BYTES: u64 = 512;
 
 /// A new size that some replicas may not have yet.
 pub(super) struct PendingVolumeResize {
@@ -58,7 +55,7 @@ impl Volume {
     }
 
     /// Handles the reply to a size probe.
-    pub(super) fn on_probe_reply(&mut self, ReplicaReply { tag, outcome }: &ReplicaReply) {
+    pub(super) fn on_size_probed(&mut self, ReplicaReply { tag, outcome }: &ReplicaReply) {
         let Some(resize) = &mut self.resize else { return };
         if resize.probes.remove(tag).is_some() {
             // A read past the end has no error of its own, so any failure counts, and a later tick probes again.
@@ -69,7 +66,7 @@ impl Volume {
 
     /// Forgets the reads of a replica whose session has ended: they get no answers. The next tick probes the
     /// remaining replicas.
-    pub(super) fn cancel_probes(&mut self, replica: ReplicaId) {
+    pub(super) fn cancel_size_probes(&mut self, replica: ReplicaId) {
         if let Some(resize) = &mut self.resize {
             resize.probes.retain(|_, probed| *probed != replica);
             self.tick_soon();

@@ -228,6 +228,7 @@ impl Volume {
             resync_turn,
             comparison: None,
             resize: None,
+            session_checks: BTreeMap::new(),
             barrier: None,
             last_barrier: 0,
             pending: BTreeMap::new(),

@@ -4,12 +4,18 @@
 //! Volumes number epochs continuously across consecutive pairs, so the next secondary's copy names one that its
 //! replicas can roll back to.
 
+use std::time::Duration;
+
 use bytes::Bytes;
+use futures::future::join_all;
 use pollux_replication::{GuestResult, ReplicatedGuestError};
 use pollux_state::id::{NodeId, ReplicaId, VolumeId};
 use pollux_volume::{EpochBoundary, VolumeHandover};
 
 use super::{AttachedDrive, GuestDrives, LockstepSecondaryReplicas, pack, secondary_replicas::VolumeReplicas};
+
+/// Maximum wait for an answer from the replicas of a new secondary. A slow pool is no reason to refuse the pair.
+const SESSION_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn not_in_lockstep() -> ReplicatedGuestError {
     ReplicatedGuestError::new("it is not in lockstep")
@@ -36,6 +42,10 @@ impl GuestDrives {
     /// Lockstep with the `number`th secondary begins: it has an in-sync replica of each volume, and the guest as of the
     /// epoch `after`, unless that is 0.
     pub(crate) async fn begin_pair(&self, number: u64, secondary: NodeId, after: u64) -> GuestResult<()> {
+        // In a pair that follows another the guest is paused, and the volumes were in use a moment ago.
+        if after == 0 {
+            tokio::time::timeout(SESSION_CHECK_TIMEOUT, self.check_sessions(secondary)).await.unwrap_or(Ok(()))?;
+        }
         {
             let mut state = self.state();
             let replicas = match state.next_replicas.take() {
@@ -46,6 +56,21 @@ impl GuestDrives {
             state.paired = Some(LockstepSecondaryReplicas::new(number, secondary, replicas, after));
         }
         self.announce_base_epoch().await;
+        Ok(())
+    }
+
+    /// Fails if a volume has lost its replicas on `secondary` without noticing, as an idle one does when their daemon
+    /// restarts. The first epoch would find that, but only after the VM had been reported as protected.
+    async fn check_sessions(&self, secondary: NodeId) -> GuestResult<()> {
+        for attached in self.all().iter().filter(|attached| !attached.unplugged) {
+            let Some(handle) = &attached.handle else { continue };
+            let replicas = self.replicas_on(attached.volume, secondary)?;
+            let answers = join_all(replicas.into_iter().map(|replica| handle.check_session(replica))).await;
+            if !answers.contains(&true) {
+                let name = self.name_of(attached.volume);
+                return Err(ReplicatedGuestError(format!("{name} has lost its replica on the secondary")));
+            }
+        }
         Ok(())
     }
 
@@ -212,7 +237,7 @@ impl GuestDrives {
                 }
             }
         });
-        let notified = futures::future::join_all(announcements).await;
+        let notified = join_all(announcements).await;
 
         let mut usable = VolumeReplicas::with_capacity(notified.len());
         for ((volume, replicas), notified) in paired.replicas.iter().zip(notified) {
