@@ -338,6 +338,12 @@ impl QemuMachine {
         Ok(self.qmp.pause_duration())
     }
 
+    /// See [`QmpClient::time_since_resume`].
+    #[must_use]
+    pub fn time_since_resume(&self) -> Option<Duration> {
+        self.qmp.time_since_resume()
+    }
+
     /// Presses the guest's power button. The guest decides what follows.
     ///
     /// # Errors

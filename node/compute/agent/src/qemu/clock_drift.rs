@@ -120,8 +120,13 @@ impl GuestClockDrift {
 
     /// The guest has resumed. `reported` is the pause duration according to QEMU, if known.
     pub(super) fn on_resume(&mut self, reported: Option<Duration>) {
+        self.on_resume_at(Instant::now(), reported);
+    }
+
+    /// The same, for a guest that has run since `resumed_at`.
+    pub(super) fn on_resume_at(&mut self, resumed_at: Instant, reported: Option<Duration>) {
         let Some(since) = self.since.take() else { return };
-        let took = since.elapsed();
+        let took = resumed_at.saturating_duration_since(since);
         if std::mem::take(&mut self.migrated) {
             self.on_resume_after_arrival(took);
             return;
@@ -159,8 +164,10 @@ impl GuestClockDrift {
     /// The guest's clock showed this time at some moment since it was `asked`. Returns the loss, and the time that the
     /// clock has to show instead; `None`: there is nothing to correct.
     pub(super) fn read(&mut self, guest_time: Duration, asked: Instant) -> Option<(Duration, GuestClockReading)> {
-        // The reading is dated to the middle of the request, so it is off by half of its duration at most.
-        let error = asked.elapsed() / 2;
+        // The reading is dated to the middle of the request, so it is off by half of its duration at most. The first
+        // one in this machine is dated to the end: no earlier reading limits its error, which must not set the clock
+        // ahead, and a guest that has just resumed is slow to answer.
+        let error = if self.missed.is_zero() { asked.elapsed() / 2 } else { asked.elapsed() };
         let at = asked + error;
         self.last_read = Some(at);
         let now = GuestClockReading { guest_time, at, paused: self.paused };
@@ -326,6 +333,25 @@ mod tests {
         assert_eq!(guest.correct(), ms(800));
         guest.run_for(ms(2_000)).await;
         assert_eq!(guest.correct(), ms(0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_replies_after_a_migration_do_not_set_the_clock_ahead() {
+        let mut guest = Guest::new();
+        let began = Instant::now();
+        let showed = guest.guest_time;
+        guest.lost.on_arrival(began);
+        tokio::time::sleep(ms(800)).await;
+        let resumed_at = Instant::now();
+        // QEMU is slow to reply, and then the agent.
+        guest.run_for(ms(100)).await;
+        guest.lost.on_resume_at(resumed_at, None);
+        let asked = Instant::now();
+        guest.run_for(ms(240)).await;
+
+        let (_, target) = guest.lost.read(guest.guest_time, asked).expect("a loss");
+
+        assert_eq!(target.now(), showed + began.elapsed());
     }
 
     #[tokio::test(start_paused = true)]

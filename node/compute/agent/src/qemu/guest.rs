@@ -328,6 +328,7 @@ impl Guest for QemuGuest {
 
         let opened = self.open_devices(generation).await;
         *self.saved.lock() = None;
+        let requested_at = Instant::now();
         let result = match opened {
             Ok(()) => self.machine.cont().await,
             // No later attempt brings back what a disk has lost.
@@ -345,7 +346,11 @@ impl Guest for QemuGuest {
 
         match result {
             Ok(paused_for) => {
-                self.run.mark_resumed(&self.stopped, paused_for);
+                // On a busy host the guest has run for a while by now. QEMU's timestamp is by the wall clock, which may
+                // have been set meanwhile.
+                let running_for = self.machine.time_since_resume().unwrap_or_default().min(requested_at.elapsed());
+                self.run.with_clock(|clock| clock.on_resume_at(Instant::now() - running_for, paused_for));
+                self.run.mark_resumed(&self.stopped);
                 self.agent.wake.notify_one();
                 self.schedule_boost_end();
                 Ok(())

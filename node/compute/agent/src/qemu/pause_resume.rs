@@ -80,11 +80,9 @@ impl GuestPauseResumeState {
         (halting, resuming)
     }
 
-    /// The guest runs, and may do so unless its machine has stopped or that was forbidden meanwhile. `paused_for` is
-    /// the duration reported by [`pollux_qemu::QemuMachine::cont`].
-    pub(super) fn mark_resumed(&self, stopped: &CancellationToken, paused_for: Option<Duration>) {
+    /// The guest runs, and may do so unless its machine has stopped or that was forbidden meanwhile.
+    pub(super) fn mark_resumed(&self, stopped: &CancellationToken) {
         let mut state = self.state.lock();
-        state.clock.on_resume(paused_for);
         state.may_run = !state.forbidden && !stopped.is_cancelled();
     }
 
@@ -163,7 +161,7 @@ mod tests {
             conts.fetch_add(1, Ordering::Relaxed);
             Ok::<_, QmpError>(None)
         };
-        run.mark_resumed(&CancellationToken::new(), None);
+        run.mark_resumed(&CancellationToken::new());
         run.begin_halt().await;
         assert!(run.is_halted());
         run.end_halt(cont()).await.unwrap();
@@ -191,7 +189,7 @@ mod tests {
             if forbidden {
                 run.forbid();
             }
-            run.mark_resumed(&stopped, None);
+            run.mark_resumed(&stopped);
             drop(guard);
             assert_eq!(run.may_run(), !forbidden);
         }

@@ -36,6 +36,7 @@ pub struct QmpEvent {
 struct GuestPauseTimestamps {
     since: Option<Duration>,
     duration: Option<Duration>,
+    ended: Option<Duration>,
 }
 
 /// A migration did not complete.
@@ -105,9 +106,10 @@ impl QmpEventQueue {
     /// Notes the beginning or the end of a pause, if the event is one.
     fn time_pause(&self, event: &QmpEvent) {
         match event.name.as_str() {
-            "STOP" => *self.pause() = GuestPauseTimestamps { since: event.at, duration: None },
+            "STOP" => *self.pause() = GuestPauseTimestamps { since: event.at, duration: None, ended: None },
             "RESUME" => {
                 let mut pause = self.pause();
+                pause.ended = event.at;
                 pause.duration = match (pause.since.take(), event.at) {
                     (Some(stopped), Some(resumed)) => resumed.checked_sub(stopped),
                     _ => None,
@@ -152,6 +154,11 @@ impl QmpEventQueue {
     /// back meanwhile.
     pub(crate) fn pause_duration(&self) -> Option<Duration> {
         self.pause().duration
+    }
+
+    /// The host's time of day at which the guest last resumed, since 1970. `None` if it is paused.
+    pub(crate) fn resumed_at(&self) -> Option<Duration> {
+        self.pause().ended
     }
 }
 
@@ -200,6 +207,7 @@ mod tests {
         let emit = |name: &str, at: u64| queue.push(QmpEvent { at: Some(Duration::from_millis(at)), ..event(name) });
         emit("RESUME", 1_000);
         assert_eq!(queue.pause_duration(), None, "it never ran before");
+        assert_eq!(queue.resumed_at(), Some(Duration::from_secs(1)));
         for set_back in [false, true] {
             emit("STOP", 5_000);
             assert_eq!(queue.pause_duration(), None);

@@ -257,6 +257,12 @@ impl QmpClient {
         self.shared.events.pause_duration()
     }
 
+    /// The time since the guest last resumed. `None` if it is paused, or the host's wall clock was set back meanwhile.
+    #[must_use]
+    pub fn time_since_resume(&self) -> Option<Duration> {
+        (std::time::UNIX_EPOCH + self.shared.events.resumed_at()?).elapsed().ok()
+    }
+
     /// Number of replies that came after their caller had stopped waiting.
     #[must_use]
     pub fn late_replies(&self) -> u64 {

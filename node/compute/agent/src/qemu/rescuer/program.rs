@@ -133,10 +133,11 @@ async fn rescue(RescuerArguments { vm, cgroups, settings }: &RescuerArguments) -
         let clock_stopped_at = if saved.is_disk_failed { monotonic() } else { paused_at };
         Ok::<_, RescueError>((saved.devices, clock_stopped_at))
     };
-    let (devices, paused_at) = tokio::time::timeout(RESCUE_TIMEOUT, saving).await.map_err(|_| GuestLoss::Timeout)??;
+    let (devices, clock_stopped_at) =
+        tokio::time::timeout(RESCUE_TIMEOUT, saving).await.map_err(|_| GuestLoss::Timeout)??;
 
     let console = ConsoleLog { start: console_start, bytes: console };
-    let info = KeptGuestInfo { generation, console, held_console: Vec::new(), paused_at: Some(paused_at) };
+    let info = KeptGuestInfo { generation, console, held_console: Vec::new(), paused_at: Some(clock_stopped_at) };
     kept_guests.keep(*vm, info, memory, pack(&handovers, &devices)?).await?;
     Ok(RescueOutcome::Kept)
 }
