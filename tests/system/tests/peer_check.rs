@@ -42,3 +42,22 @@ fn peer_check_measures_each_link_and_warns_of_lost_jumbo_frames() {
     let refusal = cluster.run("n1", "node check --peer n3").error_report();
     assert!(refusal.error.contains("n3"), "{refusal:?}");
 }
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn two_checks_of_one_peer_do_not_overlap() {
+    let cluster = TestCluster::start(3);
+    let check = |via| cluster.run(via, "node check --peer n2");
+
+    // A check takes several seconds.
+    let mut outputs = std::thread::scope(|scope| {
+        let checks = ["n1", "n3"].map(|via| scope.spawn(move || check(via)));
+        checks.map(|check| check.join().unwrap())
+    });
+
+    outputs.sort_by_key(|output| output.err.is_empty());
+    let [refused, passed] = outputs;
+    refused.assert_refused(exit::CONFLICT, &["another check is measuring n2"]);
+    let _: Value = passed.json();
+    let _: Value = check("n3").json();
+}

@@ -60,6 +60,8 @@ pub const REPLICA_COPY: u16 = 70;
 pub const LINK_ECHO: u16 = 71;
 /// Daemon session: all data is dropped, to measure the throughput.
 pub const LINK_DISCARD: u16 = 72;
+/// Daemon session: while it lasts, no other check measures the node.
+pub const CHECK_RESERVATION: u16 = 73;
 
 /// The size limit of a method's requests and responses.
 #[must_use]

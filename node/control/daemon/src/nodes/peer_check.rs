@@ -4,18 +4,19 @@
 mod findings;
 mod host_probe;
 mod link_probe;
+mod reservation;
 
 use pollux_api::{ApiError, ErrorCode, HostMeasurement, LinkMeasurement, PeerCheckView};
 use pollux_state::{feature_level::PEER_CHECK_SINCE, id::NodeId, node::Node};
 use pollux_wire::rpc_error_codes::error_chain;
-use tokio::sync::{Semaphore, SemaphorePermit};
 
-pub(crate) use self::link_probe::{serve_discard, serve_echo};
+use self::reservation::{Reservation, no_response};
+pub(crate) use self::{
+    link_probe::{serve_discard, serve_echo},
+    reservation::serve_reservation,
+};
 use super::links::PURPOSES;
 use crate::{name_lookup::find_node, peers::rpc::ask, services::NodeService};
-
-/// Measurements that overlap would disturb each other.
-static MEASURING: Semaphore = Semaphore::const_new(1);
 
 impl NodeService {
     pub(crate) async fn check_peer(&self, name: &str) -> Result<PeerCheckView, ApiError> {
@@ -25,30 +26,18 @@ impl NodeService {
         let peer = find_node(&state, name)?;
         check_measurable(me, peer)?;
 
+        let reservation = Reservation::acquire(&self.peers.endpoint, peer).await?;
         // One after the other: each would slow the others down.
-        let _permit = self.begin_measuring()?;
-        let mut links = self.probe_links(peer.id).await?;
-        let no_response = || ApiError::new(ErrorCode::NodeUnreachable, format!("{name} does not respond")).node(name);
-        links.extend(self.peers.query(peer.id, ask::MeasureLinks(me)).await.ok_or_else(no_response)??);
-        let own = self.probe_host().await?;
-        let hosts = vec![own, self.peers.query(peer.id, ask::MeasureHost).await.ok_or_else(no_response)??];
+        let mut links = self.measure_links(peer.id).await?;
+        links.extend(self.peers.query(peer.id, ask::MeasureLinks(me)).await.ok_or_else(|| no_response(name))??);
+        let own = self.measure_host().await?;
+        let hosts = vec![own, self.peers.query(peer.id, ask::MeasureHost).await.ok_or_else(|| no_response(name))??];
+        reservation.release().await;
         Ok(PeerCheckView { findings: findings::derive(&links, &hosts), links, hosts })
     }
 
-    /// For the check of another node.
-    pub(crate) async fn measure_links(&self, to: NodeId) -> Result<Vec<LinkMeasurement>, ApiError> {
-        let _permit = self.begin_measuring()?;
-        self.probe_links(to).await
-    }
-
-    /// For the check of another node.
-    pub(crate) async fn measure_host(&self) -> Result<HostMeasurement, ApiError> {
-        let _permit = self.begin_measuring()?;
-        self.probe_host().await
-    }
-
     /// Measures each link on which this node sends to another.
-    async fn probe_links(&self, to: NodeId) -> Result<Vec<LinkMeasurement>, ApiError> {
+    pub(crate) async fn measure_links(&self, to: NodeId) -> Result<Vec<LinkMeasurement>, ApiError> {
         let state = self.cluster.applied();
         let peer =
             state.nodes.get(&to).ok_or_else(|| ApiError::new(ErrorCode::NodeNotFound, format!("{to} is gone")))?;
@@ -73,7 +62,7 @@ impl NodeService {
         Ok(links)
     }
 
-    async fn probe_host(&self) -> Result<HostMeasurement, ApiError> {
+    pub(crate) async fn measure_host(&self) -> Result<HostMeasurement, ApiError> {
         let storage = self.volumes.local.require_volumes()?;
         let state = self.cluster.applied();
         let mut pools = Vec::new();
@@ -89,15 +78,6 @@ impl NodeService {
             // Together, so that several hung disks take no longer than one.
             pools: futures::future::join_all(pools).await,
             scan_us_per_gib: host_probe::scan_us_per_gib().await,
-        })
-    }
-
-    fn begin_measuring(&self) -> Result<SemaphorePermit<'static>, ApiError> {
-        MEASURING.try_acquire().map_err(|_| {
-            let name = self.cluster.identity.name();
-            ApiError::new(ErrorCode::OperationInProgress, format!("another check is measuring {name}"))
-                .node(name)
-                .hint("try again in a few seconds")
         })
     }
 }

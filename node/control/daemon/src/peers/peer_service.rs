@@ -22,8 +22,8 @@ use pollux_wire::{
     limits::EncodedSizeLimit,
     rpc_error_codes,
     rpc_method_numbers::{
-        CONSENSUS, CONSOLE, DROP_ENTRY, FORWARD, FORWARD_FOR, LINK_DISCARD, LINK_ECHO, REPLICA, REPLICA_COPY, SCREEN,
-        VM_CONTROL, VM_PAGES, VM_PROBE,
+        CHECK_RESERVATION, CONSENSUS, CONSOLE, DROP_ENTRY, FORWARD, FORWARD_FOR, LINK_DISCARD, LINK_ECHO, REPLICA,
+        REPLICA_COPY, SCREEN, VM_CONTROL, VM_PAGES, VM_PROBE,
     },
 };
 
@@ -76,9 +76,8 @@ impl PeerRequestHandler for PeerService {
     fn allowed_session(&self, kind: u16) -> AllowedPeerRoles {
         match kind {
             // A witness runs no VMs.
-            VM_CONTROL | VM_PAGES | VM_PROBE | CONSOLE | SCREEN | REPLICA | REPLICA_COPY | LINK_ECHO | LINK_DISCARD => {
-                AllowedPeerRoles::Members
-            }
+            VM_CONTROL | VM_PAGES | VM_PROBE | CONSOLE | SCREEN | REPLICA | REPLICA_COPY | LINK_ECHO | LINK_DISCARD
+            | CHECK_RESERVATION => AllowedPeerRoles::Members,
             _ => AllowedPeerRoles::None,
         }
     }
@@ -132,6 +131,7 @@ impl PeerRequestHandler for PeerService {
             match kind {
                 REPLICA => volumes.serve_session(peer, &header, send, recv).await,
                 REPLICA_COPY => volumes.accept_copy_stream(peer, &header, send, recv),
+                CHECK_RESERVATION => peer_check::serve_reservation(send, recv).await,
                 LINK_ECHO => peer_check::serve_echo(send, recv).await,
                 LINK_DISCARD => peer_check::serve_discard(send, recv).await,
                 CONSOLE => {
