@@ -5,7 +5,7 @@
 //! its pages are compressed, sent on the same kind of streams as in a migration, decompressed on the target and
 //! dropped.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use pollux_link::{PeerAddress, RecvStream, SendStream};
 use pollux_memory::PageSet;
@@ -38,11 +38,12 @@ use super::{
 
 /// Times of the two scans for written pages, in milliseconds after the beginning.
 const SCAN_TIMES_MS: [u64; 2] = [100, 500];
-/// Number of memory chunks sent to measure the speed: 16 MiB.
-const SAMPLE_CHUNKS: usize = 16;
+/// The pieces of memory that are sent to measure the speed: 16 MiB, in no more than [`FRAMES_MAX`] frames.
+const SAMPLE_PIECES: u64 = 64;
+const PIECE_PAGES: u64 = 64;
 /// Maximum time to open a stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for sending the chunks, in milliseconds: links below 40 Mbit/s exceed it.
+/// Timeout for sending the pieces, in milliseconds: links below 40 Mbit/s exceed it.
 const SEND_TIMEOUT_MS: u64 = 4_000;
 /// Maximum number of frames on one stream.
 const FRAMES_MAX: u32 = 64;
@@ -159,18 +160,24 @@ pub(crate) fn distinct_pages(rate: f64, set: f64, seconds: f64) -> f64 {
     set * -(-rate * seconds / set).exp_m1()
 }
 
-/// The populated pages of at most [`SAMPLE_CHUNKS`] chunks, spread evenly over those that have any. A chunk is a range
-/// of `CHUNK_PAGES` pages. Spreading them makes the sample typical of the whole memory.
+/// At most [`SAMPLE_PIECES`] pieces, spread evenly over the populated pages. Many small ones are more typical of the
+/// whole memory than a few large ones, and on a slow link the forecast depends on how well they compress.
 fn sample_pages(populated: &PageSet) -> PageSet {
-    let chunks: BTreeSet<u64> =
-        populated.runs().flat_map(|run| run.start / CHUNK_PAGES..run.end.div_ceil(CHUNK_PAGES)).collect();
-    let step = chunks.len().div_ceil(SAMPLE_CHUNKS).max(1);
+    let distance = populated.len().div_ceil(SAMPLE_PIECES).max(PIECE_PAGES);
     let mut set = PageSet::empty(populated.pages());
-    for chunk in chunks.into_iter().step_by(step) {
-        let range = chunk * CHUNK_PAGES..((chunk + 1) * CHUNK_PAGES).min(populated.pages());
-        for page in range.filter(|page| populated.contains(*page)) {
-            set.insert(page);
+    // The number of populated pages before the next piece.
+    let mut to_skip = 0;
+    for run in populated.runs() {
+        let mut start = run.start + to_skip;
+        while start < run.end {
+            // Within one chunk, a piece takes one frame.
+            let chunk_end = (start + 1).next_multiple_of(CHUNK_PAGES).min(populated.pages());
+            for page in (start..chunk_end.min(start + PIECE_PAGES)).filter(|page| populated.contains(*page)) {
+                set.insert(page);
+            }
+            start += distance;
         }
+        to_skip = start - run.end;
     }
     set
 }
@@ -270,6 +277,22 @@ mod tests {
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a test's own numbers")]
     fn sample_at(rate: f64, set: f64, seconds: f64) -> (f64, u64) {
         (seconds, distinct_pages(rate, set, seconds) as u64)
+    }
+
+    #[test]
+    fn sample_represents_each_part_of_the_memory_by_its_populated_pages() {
+        let mut populated = PageSet::empty(1 << 20);
+        populated.insert_range(0..48 << 10);
+        // A quarter of the pages, but most of the chunks.
+        for start in (1 << 19..).step_by(256).take(256) {
+            populated.insert_range(start..start + 64);
+        }
+
+        let sample = sample_pages(&populated);
+
+        assert_eq!(sample.len(), SAMPLE_PIECES * PIECE_PAGES);
+        assert_eq!(sample.iter().filter(|page| *page >= 1 << 19).count(), 1024);
+        assert_eq!(sample_pages(&PageSet::empty(100)).len(), 0);
     }
 
     #[test]
