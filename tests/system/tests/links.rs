@@ -135,3 +135,21 @@ fn copies_pass_a_firewall_that_admits_only_the_ports_of_nodes() {
     assert!(copy_port_bytes(&cluster) > 0, "the firewall dropped something");
     assert_eq!(guest.boot_id(), boot);
 }
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn migration_that_a_firewall_cuts_can_be_repeated() {
+    let cluster = TestCluster::start(2);
+    let (guest, boot) = cluster.boot_vm("n1");
+    filter_copy_ports(&cluster, "accept");
+    let migration = cluster.start_migration("n1", "n2", &["--bandwidth", "10MB"]);
+    wait_true("pages from the copy ports", || copy_port_bytes(&cluster) > 8 << 20);
+
+    assert_succeeds(&mut cluster.host("n2").command(&["nft", "flush chain inet test input"]));
+    filter_copy_ports(&cluster, "drop");
+
+    let _ = migration.wait(SETTLE).code(exit::FAILED);
+    assert_eq!(cluster.wait_settled("n1").owner(), "n1");
+    cluster.migrate("n1", "n2");
+    assert_eq!(guest.boot_id(), boot);
+}

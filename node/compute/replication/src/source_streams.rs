@@ -13,7 +13,7 @@ use std::{
 
 use futures::future::try_join_all;
 use parking_lot::Mutex as SyncMutex;
-use pollux_link::{COPY_CONNECTIONS, PeerAddress, RecvStream, SendStream};
+use pollux_link::{BULK_IDLE, COPY_CONNECTIONS, PeerAddress, RecvStream, SendStream};
 use pollux_vm::{
     VmEvent,
     migration_messages::{ControlStreamHeader, MessageToTarget, PageStreamHeader},
@@ -32,8 +32,9 @@ use super::{ReplicableGuest, ReplicationServices, Result, control_stream::send_m
 
 /// Page streams per migration: one for each connection.
 pub const STREAMS: u16 = COPY_CONNECTIONS as u16;
-/// Maximum time to open one stream.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time to open one stream. It outlasts a dead connection, which is then replaced: QUIC restarts its idle timer
+/// at the first packet that it sends after the last that it received, and so may take twice the idle timeout.
+const OPEN_TIMEOUT: Duration = BULK_IDLE.saturating_mul(3);
 /// Maximum time to send the last message.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Control messages go before the pages of epochs. Other pages share their connections equally with the copies of
