@@ -145,9 +145,10 @@ fn job_runs_again_after_the_leaders_clock_was_ahead() {
     cluster.wait_json("backup list web", |backups| times(backups).iter().any(|time| *time > future));
     cluster.run("chaos abort").success();
 
+    // A run that the wrong clock has queued may take its backup just after the correction.
+    cluster.wait_json("events", |events| events.to_string().contains("so a clock has been wrong"));
     let corrected = now();
     cluster
         .wait_json("backup list web", |backups| times(backups).iter().any(|time| (corrected..future).contains(time)));
-    assert!(cluster.json("events").to_string().contains("so a clock has been wrong"));
     cluster.run("backup show web").failed(4, &["dated in the future", "--id"]);
 }
