@@ -142,7 +142,8 @@ fn clone(overview: &ClusterOverview, vm: &VmView) -> WebUiAction {
     let action = verb(vm, "Clone", "clone")
         .about(
             "The new VM has these settings, new MAC addresses, and the disks as they are now. It is not started. Unless \
-             cloud-init has set the guest up, it keeps the original's host name and static addresses.",
+             cloud-init has set the guest up, it keeps the original's host name and static addresses. cloud-init does \
+             not install its packages or run its commands again.",
         )
         .field("Name of the new VM", "to", " ", FormInputKind::Name(proposed))
         .flow("job")
