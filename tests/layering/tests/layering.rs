@@ -22,6 +22,8 @@ failpoints: state
 panics:
 stamps: state
 mirror: wire
+gateway: wire
+rbd: disk gateway wire
 disk:
 cloud-init: wire
 vnc:

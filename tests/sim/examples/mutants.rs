@@ -15,7 +15,7 @@ use std::{
 
 use clap::{CommandFactory, Parser, ValueEnum, error::ErrorKind};
 use parking_lot::Mutex;
-use pollux_sim::{SimFailure, chaos, cluster, healing, protocol, volume};
+use pollux_sim::{SimFailure, chaos, cluster, gateway, healing, protocol, volume};
 use pollux_state::ApplySafetyChecks;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -73,6 +73,12 @@ fn healing_mutant(defect: String, settings: healing::HealingSimSettings) -> Muta
     Mutant { simulation: "healing", defect, seeds: healing::HealingNegativeControl::SEEDS, run }
 }
 
+fn gateway_mutant(control: gateway::GatewayNegativeControl) -> Mutant {
+    let settings = gateway::GatewaySimSettings { control: Some(control), print: false };
+    let run = Box::new(move |seed| gateway::run(seed, &settings).err());
+    Mutant { simulation: "gateway", defect: control.name(), seeds: gateway::GatewayNegativeControl::SEEDS, run }
+}
+
 fn cluster_mutant(control: cluster::ClusterSimNegativeControl) -> Mutant {
     let faults = cluster::ClusterSimNegativeControl::FAULT_TIME;
     let settings = cluster::ClusterSimSettings { faults, control: Some(control), ..Default::default() };
@@ -105,6 +111,7 @@ fn mutants() -> Vec<Mutant> {
             healing::HealingSimSettings { control: Some(*control), ..Default::default() },
         ));
     }
+    all.extend(gateway::GatewayNegativeControl::value_variants().iter().copied().map(gateway_mutant));
     all.extend(cluster::ClusterSimNegativeControl::value_variants().iter().copied().map(cluster_mutant));
     all
 }

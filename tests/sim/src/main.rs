@@ -10,7 +10,7 @@ use std::{
 
 use clap::{Args, Parser, Subcommand};
 use pollux_sim::{
-    FailedSeed, SeedSweepReport, SimCoverageCounts, SimFailure, chaos, cluster, healing, placement_bench,
+    FailedSeed, SeedSweepReport, SimCoverageCounts, SimFailure, chaos, cluster, gateway, healing, placement_bench,
     protocol::{self, ProtocolNegativeControl, ProtocolSimSettings},
     volume,
 };
@@ -46,6 +46,8 @@ enum SimulatorSubcommand {
     Chaos(ChaosSimArgs),
     /// Replica rebuilds: real planner and state machine, model hosts, pools and writers.
     Healing(HealingSimArgs),
+    /// Gateways of a replica on Ceph: real takeover, model servers and workers.
+    Gateway(GatewaySimArgs),
     /// Measure how long the real scheduler takes to plan for the loss of a node in a synthetic cluster.
     Places(PlacementSimArgs),
 }
@@ -139,6 +141,15 @@ struct HealingSimArgs {
     control: Option<healing::HealingNegativeControl>,
 }
 
+#[derive(Args)]
+struct GatewaySimArgs {
+    #[command(flatten)]
+    seeds: SeedSweepArgs,
+    /// Enable a deliberate defect, to check that it is detected.
+    #[arg(long)]
+    control: Option<gateway::GatewayNegativeControl>,
+}
+
 fn main() -> ExitCode {
     let cli = SimulatorCli::parse();
     let good = match cli.simulation {
@@ -147,6 +158,7 @@ fn main() -> ExitCode {
         Some(SimulatorSubcommand::Cluster(args)) => simulate_cluster(&args),
         Some(SimulatorSubcommand::Chaos(args)) => simulate_chaos(&args),
         Some(SimulatorSubcommand::Healing(args)) => simulate_healing(&args),
+        Some(SimulatorSubcommand::Gateway(args)) => simulate_gateway(&args),
         Some(SimulatorSubcommand::Places(args)) => measure_placement(args),
         None => {
             let seeds =
@@ -154,6 +166,7 @@ fn main() -> ExitCode {
             let protocol = ProtocolSimArgs { seeds, steps: ProtocolSimSettings::default().steps, control: None };
             let chaos = ChaosSimArgs { seeds, control: None };
             let healing = HealingSimArgs { seeds, control: None };
+            let gateway = GatewaySimArgs { seeds, control: None };
             let volume = VolumeSimArgs { seeds, steps: volume::VolumeSimSettings::default().steps, control: None };
             let seeds = SeedSweepArgs { seeds: cli.seeds.div_ceil(CLUSTER_RUN_COST), ..seeds };
             let seconds = cluster::ClusterSimSettings::default().faults.as_secs();
@@ -163,6 +176,7 @@ fn main() -> ExitCode {
                 & simulate_volume(&volume)
                 & simulate_chaos(&chaos)
                 & simulate_healing(&healing)
+                & simulate_gateway(&gateway)
                 & simulate_cluster(&cluster)
         }
     };
@@ -203,6 +217,13 @@ fn simulate_healing(args: &HealingSimArgs) -> bool {
     let settings = healing::HealingSimSettings { control, rules: None, print: seeds.trace };
     let enough = control.is_none().then_some(MILESTONES_AFTER);
     simulate("healing", seeds, enough, |seed| healing::run(seed, &settings))
+}
+
+fn simulate_gateway(args: &GatewaySimArgs) -> bool {
+    let GatewaySimArgs { seeds, control } = *args;
+    let settings = gateway::GatewaySimSettings { control, print: seeds.trace };
+    let enough = control.is_none().then_some(MILESTONES_AFTER);
+    simulate("gateway", seeds, enough, |seed| gateway::run(seed, &settings))
 }
 
 fn simulate_cluster(args: &ClusterSimArgs) -> bool {

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt::Debug};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{FaultHits, SimFailure, chaos, cluster, healing, protocol, volume};
+use crate::{FaultHits, SimFailure, chaos, cluster, gateway, healing, protocol, volume};
 
 /// Counts of a simulation, of one run or of many.
 pub trait SimCoverageCounts: Default + Debug + Send {
@@ -78,5 +78,6 @@ counts!(
     volume::VolumeSimOutcome,
     cluster::ClusterSimOutcome,
     chaos::ChaosSimOutcome,
-    healing::HealingSimOutcome
+    healing::HealingSimOutcome,
+    gateway::GatewaySimOutcome
 );

@@ -2,6 +2,7 @@
 
 mod chaos;
 mod cluster;
+mod gateway;
 mod healing;
 mod logging;
 mod protocol;

@@ -90,7 +90,7 @@ impl DiskOp {
     ///
     /// # Errors
     /// [`DiskError::OutOfRange`] otherwise.
-    pub(crate) fn check(&self, size: u64) -> Result<(), DiskError> {
+    pub fn check(&self, size: u64) -> Result<(), DiskError> {
         let (offset, bytes, max) = match self {
             Self::Read { offset, bytes } => (*offset, u64::from(*bytes), u64::from(TRANSFER_BYTES_MAX)),
             Self::Write { offset, data, .. } => (*offset, data.len() as u64, u64::from(TRANSFER_BYTES_MAX)),

@@ -36,3 +36,4 @@ pub use replica::{
     ReplicaCreateError, ReplicaDeleteError, ReplicaFileInfo, ReplicaGrowError, ReplicaOpenError, VOLUME_BYTES_MAX,
     is_full,
 };
+pub use zero_detection::all_zero;

@@ -36,7 +36,9 @@ pub(crate) fn runs(offset: u64, data: &[u8]) -> impl Iterator<Item = ZeroOrDataR
     })
 }
 
-fn all_zero(block: &[u8]) -> bool {
+/// True if no byte is set.
+#[must_use]
+pub fn all_zero(block: &[u8]) -> bool {
     // A block with data usually has a nonzero byte near its start, so that is checked first.
     let (head, _) = block.split_at(block.len().min(16));
     head.iter().all(|byte| *byte == 0)

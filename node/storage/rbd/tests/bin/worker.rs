@@ -1,0 +1,5 @@
+//! The worker process for this package's tests.
+
+fn main() -> std::process::ExitCode {
+    pollux_rbd::run_worker()
+}

@@ -1,0 +1,239 @@
+//! Ceph as far as fencing depends on it, and the oracle.
+//!
+//! The monitors number each change of the blocklist with an epoch. An OSD catches up to the epoch of each request, and
+//! refuses the clients that were blocklisted by the epoch that it knows.
+
+use std::{collections::BTreeMap, fmt};
+
+use pollux_gateway::{ClientAddress, GatewayClaim, GatewayRecord, RecordVersion};
+
+use super::{GatewayMilestone, GatewayNegativeControl, GatewaySimOutcome};
+use crate::{SeededSimRng, trace::SimRunTrace};
+
+/// The record, the lock and each block have an OSD of their own.
+pub(super) const BLOCKS: usize = 3;
+const RECORD_OSD: usize = BLOCKS;
+const LOCK_OSD: usize = BLOCKS + 1;
+/// Lifetime of an entry under [`GatewayNegativeControl::BlocklistExpires`], in steps.
+const EXPIRY_STEPS: u64 = 50;
+
+/// The reason why a request fails.
+#[derive(Debug)]
+pub(super) enum CephRefusal {
+    Blocklisted,
+    Locked,
+}
+
+struct CephClient {
+    claim: GatewayClaim,
+    epoch: u64,
+    /// The number of takeovers up to its own; 0 before that.
+    rank: u64,
+}
+
+struct BlocklistEntry {
+    epoch: u64,
+    added_at_step: u64,
+}
+
+struct WriteInFlight {
+    client: ClientAddress,
+    block: usize,
+}
+
+pub(super) struct CephModel {
+    pub(super) control: Option<GatewayNegativeControl>,
+    pub(super) trace: SimRunTrace,
+    pub(super) outcome: GatewaySimOutcome,
+    pub(super) step: u64,
+    clients: BTreeMap<ClientAddress, CephClient>,
+    epoch: u64,
+    blocklist: BTreeMap<ClientAddress, BlocklistEntry>,
+    osd_epochs: [u64; BLOCKS + 2],
+    record: Option<(GatewayRecord, RecordVersion)>,
+    lock: Option<ClientAddress>,
+    in_flight: Vec<WriteInFlight>,
+    /// The highest rank that has read or written each block.
+    used_by: [u64; BLOCKS],
+    last_gateway: Option<GatewayClaim>,
+    violation: Option<String>,
+}
+
+impl CephModel {
+    pub(super) fn new(control: Option<GatewayNegativeControl>, trace: SimRunTrace) -> Self {
+        Self {
+            control,
+            trace,
+            outcome: GatewaySimOutcome::default(),
+            step: 0,
+            clients: BTreeMap::new(),
+            epoch: 0,
+            blocklist: BTreeMap::new(),
+            osd_epochs: [0; BLOCKS + 2],
+            record: None,
+            lock: None,
+            in_flight: Vec::new(),
+            used_by: [0; BLOCKS],
+            last_gateway: None,
+            violation: None,
+        }
+    }
+
+    /// Returns the first violation.
+    pub(super) fn end_step(&mut self) -> Result<(), String> {
+        self.step += 1;
+        if self.control == Some(GatewayNegativeControl::BlocklistExpires) {
+            self.blocklist.retain(|_, entry| entry.added_at_step + EXPIRY_STEPS > self.step);
+        }
+        self.violation.take().map_or(Ok(()), Err)
+    }
+
+    pub(super) fn report_violation(&mut self, what: String) {
+        self.violation.get_or_insert(what);
+    }
+
+    pub(super) fn log(&mut self, client: &ClientAddress, what: fmt::Arguments<'_>) {
+        self.trace.line(self.step, format_args!("{client} {what}"));
+    }
+
+    pub(super) fn connect(&mut self, claim: GatewayClaim) -> ClientAddress {
+        let address = ClientAddress(format!("client-{}", self.clients.len()));
+        self.clients.insert(address.clone(), CephClient { claim, epoch: self.epoch, rank: 0 });
+        self.log(&address, format_args!("connects as {claim}"));
+        address
+    }
+
+    /// Some OSD learns the newest blocklist by itself.
+    pub(super) fn spread_blocklist(&mut self, rng: &mut SeededSimRng) {
+        self.osd_epochs[rng.index(self.osd_epochs.len())] = self.epoch;
+    }
+
+    fn admit(&mut self, client: &ClientAddress, osd: usize) -> Result<(), CephRefusal> {
+        let known = self.osd_epochs[osd].max(self.clients[client].epoch);
+        self.osd_epochs[osd] = known;
+        if self.blocklist.get(client).is_some_and(|entry| entry.epoch <= known) {
+            return Err(CephRefusal::Blocklisted);
+        }
+        Ok(())
+    }
+
+    pub(super) fn read_record(
+        &mut self,
+        client: &ClientAddress,
+    ) -> Result<Option<(GatewayRecord, RecordVersion)>, CephRefusal> {
+        self.admit(client, RECORD_OSD)?;
+        let mut found = self.record.clone();
+        if self.control == Some(GatewayNegativeControl::NoGatewayGenerationCheck)
+            && let Some((record, _)) = &mut found
+        {
+            record.claim = self.clients[client].claim;
+        }
+        self.log(client, format_args!("reads {found:?}"));
+        Ok(found)
+    }
+
+    pub(super) fn swap_record(
+        &mut self,
+        client: &ClientAddress,
+        expected: Option<RecordVersion>,
+        record: &GatewayRecord,
+    ) -> Result<Option<RecordVersion>, CephRefusal> {
+        self.admit(client, RECORD_OSD)?;
+        let present = self.record.as_ref().map(|(_, version)| *version);
+        if present != expected && self.control != Some(GatewayNegativeControl::NoRecordVersionCheck) {
+            self.outcome.milestones.reach(GatewayMilestone::SwapLost);
+            return Ok(None);
+        }
+
+        let version = RecordVersion(present.map_or(1, |version| version.0 + 1));
+        self.record = Some((record.clone(), version));
+        self.log(client, format_args!("stores {record:?}"));
+        Ok(Some(version))
+    }
+
+    /// The monitors accept this even from a blocklisted client.
+    pub(super) fn blocklist(&mut self, client: &ClientAddress, target: &ClientAddress) {
+        self.log(client, format_args!("blocklists {target}"));
+        if self.clients[target].claim.generation > self.clients[client].claim.generation {
+            self.report_violation(format!("{client} has blocklisted the newer gateway {target} (rule 39)"));
+        }
+        if self.control != Some(GatewayNegativeControl::NoBlocklist) {
+            self.epoch += 1;
+            let entry = BlocklistEntry { epoch: self.epoch, added_at_step: self.step };
+            self.blocklist.entry(target.clone()).or_insert(entry);
+        }
+    }
+
+    pub(super) fn learn_blocklist(&mut self, client: &ClientAddress) {
+        if self.control != Some(GatewayNegativeControl::StaleBlocklist) {
+            self.clients.get_mut(client).expect("it has connected").epoch = self.epoch;
+        }
+    }
+
+    pub(super) fn lock_owner(&mut self, client: &ClientAddress) -> Result<Option<ClientAddress>, CephRefusal> {
+        self.admit(client, LOCK_OSD)?;
+        Ok(self.lock.clone())
+    }
+
+    pub(super) fn remove_lock(&mut self, client: &ClientAddress, owner: &ClientAddress) -> Result<(), CephRefusal> {
+        self.admit(client, LOCK_OSD)?;
+        self.lock.take_if(|holder| holder == owner);
+        Ok(())
+    }
+
+    pub(super) fn lock(&mut self, client: &ClientAddress) -> Result<(), CephRefusal> {
+        self.admit(client, LOCK_OSD)?;
+        if self.lock.is_some() {
+            return Err(CephRefusal::Locked);
+        }
+        self.lock = Some(client.clone());
+        Ok(())
+    }
+
+    /// Call in the step in which a client gets the lock, which completes its takeover.
+    pub(super) fn on_takeover(&mut self, client: &ClientAddress) {
+        self.outcome.takeovers += 1;
+        let gateway = self.clients.get_mut(client).expect("it has connected");
+        gateway.rank = self.outcome.takeovers;
+        self.last_gateway = Some(gateway.claim);
+        self.log(client, format_args!("is the gateway"));
+    }
+
+    pub(super) fn last_gateway(&self) -> Option<GatewayClaim> {
+        self.last_gateway
+    }
+
+    pub(super) fn read_block(&mut self, client: &ClientAddress, block: usize) -> Result<(), CephRefusal> {
+        self.admit(client, block)?;
+        self.log(client, format_args!("reads block {block}"));
+        self.used_by[block] = self.used_by[block].max(self.clients[client].rank);
+        Ok(())
+    }
+
+    pub(super) fn send_write(&mut self, client: &ClientAddress, block: usize) {
+        self.in_flight.push(WriteInFlight { client: client.clone(), block });
+    }
+
+    pub(super) fn has_writes_in_flight(&self, client: &ClientAddress) -> bool {
+        self.in_flight.iter().any(|write| write.client == *client)
+    }
+
+    pub(super) fn deliver_some_write(&mut self, rng: &mut SeededSimRng) {
+        if self.in_flight.is_empty() {
+            return;
+        }
+        let WriteInFlight { client, block } = self.in_flight.swap_remove(rng.index(self.in_flight.len()));
+        if self.admit(&client, block).is_err() {
+            return self.outcome.milestones.reach(GatewayMilestone::LateWriteRefused);
+        }
+
+        self.log(&client, format_args!("writes block {block}"));
+        let rank = self.clients[&client].rank;
+        if rank < self.used_by[block] {
+            self.report_violation(format!("a stale write of {client} has landed in block {block} (rule 39)"));
+        } else if rank < self.outcome.takeovers {
+            self.outcome.milestones.reach(GatewayMilestone::LateWriteHarmless);
+        }
+        self.used_by[block] = rank;
+    }
+}
