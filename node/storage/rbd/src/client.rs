@@ -22,7 +22,9 @@ use zerocopy::IntoBytes as _;
 
 use crate::{
     access::CephAccess,
-    control_protocol::{self, ControlReply, ControlRequest, ControlResult, MessageHeader, SIDECAR_BYTES_MAX, Sidecar},
+    control_protocol::{
+        self, CephPoolSpace, ControlReply, ControlRequest, ControlResult, MessageHeader, SIDECAR_BYTES_MAX, Sidecar,
+    },
     error::RbdError,
     replica::RbdReplica,
 };
@@ -37,6 +39,7 @@ const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 #[derive(Debug)]
 pub struct RbdWorker {
     channel: SharedChannel,
+    process: WorkerProcess,
     io: UnixStream,
     pid: u32,
 }
@@ -46,8 +49,13 @@ pub struct RbdWorker {
 #[derive(Debug, Clone)]
 pub struct RbdControl {
     channel: SharedChannel,
+    process: WorkerProcess,
     size: Arc<AtomicU64>,
 }
+
+/// It is apart from the channel, which a request in a hung Ceph keeps locked.
+#[derive(Debug, Clone)]
+struct WorkerProcess(Arc<parking_lot::Mutex<Child>>);
 
 /// `None`: a request has failed or was abandoned, or the replica is closed.
 #[derive(Debug, Clone)]
@@ -56,7 +64,7 @@ struct SharedChannel(Arc<Mutex<Option<ControlChannel>>>);
 #[derive(Debug)]
 struct ControlChannel {
     socket: UnixStream,
-    _process: Child,
+    process: WorkerProcess,
 }
 
 impl RbdWorker {
@@ -77,14 +85,49 @@ impl RbdWorker {
         command.stdin(Stdio::from(their_control)).stdout(Stdio::from(their_io)).kill_on_drop(true);
         let process = command.spawn()?;
         let pid = process.id().ok_or(io::ErrorKind::NotFound)?;
-        let channel = ControlChannel { socket, _process: process };
-        Ok(Self { channel: SharedChannel(Arc::new(Mutex::new(Some(channel)))), io, pid })
+        let process = WorkerProcess(Arc::new(parking_lot::Mutex::new(process)));
+        let channel = ControlChannel { socket, process: process.clone() };
+        Ok(Self { channel: SharedChannel(Arc::new(Mutex::new(Some(channel)))), process, io, pid })
     }
 
     /// The ID of its process.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.pid
+    }
+
+    /// Waits for a response from an OSD and from the monitors, and returns the pool's space. `None`: no manager of Ceph
+    /// has reported it.
+    ///
+    /// # Errors
+    /// See [`RbdError`].
+    pub async fn probe(&self) -> Result<Option<CephPoolSpace>, RbdError> {
+        let (ControlReply::Space(space), _) = self.channel.call(ControlRequest::Probe, &[]).await? else {
+            return Err(unexpected_reply());
+        };
+        Ok(space)
+    }
+
+    /// The names of all images in the pool's namespace.
+    ///
+    /// # Errors
+    /// See [`RbdError`].
+    pub async fn list(&self) -> Result<Vec<String>, RbdError> {
+        let (_, names) = self.channel.call(ControlRequest::List, &[]).await?;
+        let names = names.split(|byte| *byte == 0).filter(|name| !name.is_empty());
+        Ok(names.map(|name| String::from_utf8_lossy(name).into_owned()).collect())
+    }
+
+    /// The gateway that [`Self::open`] would have to fence, because it has not released the image.
+    ///
+    /// # Errors
+    /// See [`RbdError`].
+    pub async fn holder(&self, image: &str) -> Result<Option<GatewayClaim>, RbdError> {
+        let request = ControlRequest::FindHolder { image: image.to_owned() };
+        let (ControlReply::Holder(holder), _) = self.channel.call(request, &[]).await? else {
+            return Err(unexpected_reply());
+        };
+        Ok(holder)
     }
 
     /// Creates an empty image of `size` bytes.
@@ -102,11 +145,19 @@ impl RbdWorker {
     pub async fn open(self, image: &str, claim: GatewayClaim) -> Result<(RbdReplica, RbdControl), RbdError> {
         let size = self.channel.call_for_size(ControlRequest::Open { image: image.to_owned(), claim }).await?;
         let size = Arc::new(AtomicU64::new(size));
-        Ok((RbdReplica::new(self.io, Arc::clone(&size)), RbdControl { channel: self.channel, size }))
+        Ok((
+            RbdReplica::new(self.io, Arc::clone(&size)),
+            RbdControl { channel: self.channel, process: self.process, size },
+        ))
     }
 }
 
 impl RbdControl {
+    /// Ends the worker, so that all requests fail, also those that wait for Ceph. The next gateway has to fence it.
+    pub fn kill(&self) {
+        self.process.kill();
+    }
+
     /// Extends the image to at least `size` bytes.
     ///
     /// # Errors
@@ -183,16 +234,27 @@ impl SharedChannel {
     }
 
     async fn call_for_size(&self, request: ControlRequest) -> Result<u64, RbdError> {
-        match self.call(request, &[]).await?.0 {
-            ControlReply::Size(size) => Ok(size),
-            ControlReply::Done | ControlReply::NoSidecar => Err(worker_ended(io::ErrorKind::InvalidData.into())),
-        }
+        let (ControlReply::Size(size), _) = self.call(request, &[]).await? else { return Err(unexpected_reply()) };
+        Ok(size)
     }
 
     async fn call_last(&self, request: ControlRequest) -> Result<(), RbdError> {
         let result = self.call(request, &[]).await;
         *self.0.lock().await = None;
         result.map(drop)
+    }
+}
+
+impl WorkerProcess {
+    fn kill(&self) {
+        // It may have ended already.
+        let _ = self.0.lock().start_kill();
+    }
+}
+
+impl Drop for ControlChannel {
+    fn drop(&mut self) {
+        self.process.kill();
     }
 }
 
@@ -224,4 +286,8 @@ fn socket_pair() -> io::Result<(UnixStream, OwnedFd)> {
 
 fn worker_ended(error: io::Error) -> RbdError {
     RbdError::WorkerEnded(error.to_string())
+}
+
+fn unexpected_reply() -> RbdError {
+    worker_ended(io::ErrorKind::InvalidData.into())
 }

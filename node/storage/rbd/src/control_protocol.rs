@@ -22,9 +22,21 @@ pub enum Sidecar {
     UndoJournal,
 }
 
+/// The space of a Ceph pool, in bytes of data before replication. It lags by some seconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CephPoolSpace {
+    /// That of all its users.
+    pub stored: u64,
+    /// As far as the OSDs and the pool's quota allow.
+    pub free: u64,
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ControlRequest {
     Connect(CephAccess),
+    Probe,
+    List,
+    FindHolder { image: String },
     Create { image: String, size: u64 },
     Open { image: String, claim: GatewayClaim },
     Grow { size: u64 },
@@ -42,6 +54,8 @@ pub(crate) enum ControlReply {
     /// The size of the image, in bytes.
     Size(u64),
     NoSidecar,
+    Space(Option<CephPoolSpace>),
+    Holder(Option<GatewayClaim>),
 }
 
 pub(crate) type ControlResult = Result<ControlReply, RbdError>;

@@ -67,6 +67,12 @@ pub enum RbdError {
 }
 
 impl RbdError {
+    /// True if the pool lacks the space for the request.
+    #[must_use]
+    pub fn is_pool_full(&self) -> bool {
+        matches!(self, Self::Ceph { errno, .. } if matches!(Errno::from_raw_os_error(*errno), Errno::NOSPC | Errno::DQUOT))
+    }
+
     /// The libraries have failed to do `action`, such as `open the image`.
     pub(crate) fn ceph(action: &str, errno: Errno) -> Self {
         match errno {

@@ -7,6 +7,7 @@ mod blocklist;
 mod connection;
 mod fence;
 mod image_io;
+mod pool_space;
 mod session;
 mod sidecars;
 

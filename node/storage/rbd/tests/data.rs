@@ -150,7 +150,8 @@ async fn image_in_a_full_pool_is_taken_over_read_and_emptied() {
     for limit in ["nearfull", "backfillfull", "full"] {
         ceph.run(&format!("ceph osd set-{limit}-ratio 0.001"));
     }
-    wait_until("the pool to be full", || ceph.run("ceph osd pool ls detail").contains("full")).await;
+    let is_full = || ceph.run("ceph osd pool ls detail").split([' ', ',']).any(|flag| flag == "full");
+    wait_until("the pool to be full", is_full).await;
 
     let _crashed = ceph.open(2).await;
     let mut gateway = ceph.open(3).await;

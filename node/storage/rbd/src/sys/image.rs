@@ -53,6 +53,23 @@ impl Image {
             .map(drop)
     }
 
+    /// The names of all images, each followed by a zero byte.
+    pub(crate) fn list(pool: RadosPool) -> Result<Vec<u8>, Errno> {
+        let mut names = vec![0; 4096];
+        loop {
+            let mut length = names.len();
+            // SAFETY: the library writes at most `length` bytes, and stores the length that it needs if that is more.
+            match check(unsafe { (pool.library.rbd_list)(pool.handle, names.as_mut_ptr(), &raw mut length) }) {
+                Ok(used) => {
+                    names.truncate(used);
+                    return Ok(names);
+                }
+                Err(Errno::RANGE) => names.resize(2 * length, 0),
+                Err(errno) => return Err(errno),
+            }
+        }
+    }
+
     pub(crate) fn remove(pool: RadosPool, name: &str) -> Result<(), Errno> {
         let name = c_string(name)?;
         // SAFETY: the string outlives the call.

@@ -67,20 +67,22 @@ functions! {
     rados_wait_for_latest_osdmap(Handle) -> c_int;
     rados_ioctx_create(Handle, Text, *mut Handle) -> c_int;
     rados_ioctx_set_namespace(Handle, Text);
+    rados_ioctx_get_id(Handle) -> i64;
     rados_set_pool_full_try(Handle);
     rados_get_last_version(Handle) -> u64;
     rados_read(Handle, Text, *mut u8, usize, u64) -> c_int;
-    rados_write(Handle, Text, *const u8, usize, u64) -> c_int;
     rados_write_full(Handle, Text, *const u8, usize) -> c_int;
     rados_remove(Handle, Text) -> c_int;
     rados_create_write_op() -> Handle;
     rados_write_op_assert_version(Handle, u64);
     rados_write_op_create(Handle, c_int, Text);
+    rados_write_op_write(Handle, *const u8, usize, u64);
     rados_write_op_write_full(Handle, *const u8, usize);
     rados_write_op_operate(Handle, Handle, Text, *mut c_void, c_int) -> c_int;
     rados_release_write_op(Handle);
 
     rbd_create2(Handle, Text, u64, u64, *mut c_int) -> c_int;
+    rbd_list(Handle, *mut u8, *mut usize) -> c_int;
     rbd_remove(Handle, Text) -> c_int;
     rbd_open(Handle, Text, *mut Handle, Text) -> c_int;
     rbd_close(Handle) -> c_int;

@@ -113,6 +113,12 @@ impl CephConnection {
 }
 
 impl RadosPool {
+    /// Ceph's number of the pool.
+    pub(crate) fn id(self) -> i64 {
+        // SAFETY: the handle is valid.
+        unsafe { (self.library.rados_ioctx_get_id)(self.handle) }
+    }
+
     /// Reads the start of an object, and returns the length. `None`: it does not exist.
     pub(crate) fn read(self, object: &str, buffer: &mut [u8]) -> Result<Option<usize>, Errno> {
         // To Ceph, a length of 0 means the whole object.
@@ -133,11 +139,33 @@ impl RadosPool {
         unsafe { (self.library.rados_get_last_version)(self.handle) }
     }
 
+    /// Overwrites a part of an object. That takes no more space, so it works even in a full pool.
     pub(crate) fn write_at(self, object: &str, offset: u64, data: &[u8]) -> Result<(), Errno> {
+        // SAFETY: the operation is valid, and the library copies `data`.
+        self.write_even_if_full(object, |operation| unsafe {
+            (self.library.rados_write_op_write)(operation, data.as_ptr(), data.len(), offset);
+        })
+    }
+
+    /// Executes the steps that `add_steps` adds to an operation, all or none.
+    fn write_even_if_full(self, object: &str, add_steps: impl FnOnce(Handle)) -> Result<(), Errno> {
         let object = c_string(object)?;
-        // SAFETY: the library copies `data`, and keeps no pointer.
-        check(unsafe { (self.library.rados_write)(self.handle, object.as_ptr(), data.as_ptr(), data.len(), offset) })
-            .map(drop)
+        let library = self.library;
+        // SAFETY: the operation is used only between its creation and its release, and the string outlives it.
+        let result = unsafe {
+            let operation = (library.rados_create_write_op)();
+            add_steps(operation);
+            let result = (library.rados_write_op_operate)(
+                operation,
+                self.handle,
+                object.as_ptr(),
+                ptr::null_mut(),
+                OPERATION_FULL_FORCE,
+            );
+            (library.rados_release_write_op)(operation);
+            result
+        };
+        check(result).map(drop)
     }
 
     /// Creates or replaces an object atomically.
@@ -151,28 +179,17 @@ impl RadosPool {
     /// Like [`Self::replace`], if the object has this version or, with `None`, does not exist. False otherwise.
     /// It works even in a full pool.
     pub(crate) fn replace_if(self, object: &str, version: Option<u64>, data: &[u8]) -> Result<bool, Errno> {
-        let object = c_string(object)?;
         let library = self.library;
-        // SAFETY: the operation is used only between its creation and its release, and all pointers outlive it.
-        let result = unsafe {
-            let operation = (library.rados_create_write_op)();
+        // SAFETY: the operation is valid, and the library copies `data`.
+        let result = self.write_even_if_full(object, |operation| unsafe {
             match version {
                 Some(version) => (library.rados_write_op_assert_version)(operation, version),
                 None => (library.rados_write_op_create)(operation, CREATE_EXCLUSIVE, ptr::null()),
             }
             (library.rados_write_op_write_full)(operation, data.as_ptr(), data.len());
-            let result = (library.rados_write_op_operate)(
-                operation,
-                self.handle,
-                object.as_ptr(),
-                ptr::null_mut(),
-                OPERATION_FULL_FORCE,
-            );
-            (library.rados_release_write_op)(operation);
-            result
-        };
-        match check(result) {
-            Ok(_) => Ok(true),
+        });
+        match result {
+            Ok(()) => Ok(true),
             // It exists; it is newer; it is older; it is gone.
             Err(Errno::EXIST | Errno::RANGE | Errno::OVERFLOW | Errno::NOENT) => Ok(false),
             Err(errno) => Err(errno),

@@ -7,17 +7,19 @@
 use std::{mem, sync::Arc};
 
 use futures::executor::block_on;
-use pollux_gateway::{GatewayAccess, GatewayClaim};
+use pollux_gateway::{BlocklistingStorage as _, GatewayAccess, GatewayClaim};
 
 use super::{
     connection::{self, ConnectedPool},
     fence::ImageFence,
     image_io::ImageIo,
+    pool_space,
     sidecars::SidecarObjects,
 };
 use crate::{
     control_protocol::{ControlReply, ControlRequest, Sidecar},
     error::{CephContext as _, RbdError},
+    sys::Image,
 };
 
 pub(super) struct Session {
@@ -54,6 +56,17 @@ impl Session {
         match (request, &mut self.state) {
             (ControlRequest::Connect(access), SessionState::Started) => {
                 self.state = SessionState::Connected(connection::connect(&access)?);
+            }
+            (ControlRequest::Probe, SessionState::Connected(pool)) => {
+                return Ok((ControlReply::Space(pool_space::probe(*pool)?), Vec::new()));
+            }
+            (ControlRequest::List, SessionState::Connected(pool)) => {
+                return Ok((ControlReply::Done, Image::list(pool.objects).context("list the images")?));
+            }
+            (ControlRequest::FindHolder { image }, SessionState::Connected(pool)) => {
+                let found = block_on(ImageFence::open(*pool, image)?.read_record())?;
+                let holder = found.and_then(|(record, _)| record.client.and(Some(record.claim)));
+                return Ok((ControlReply::Holder(holder), Vec::new()));
             }
             (ControlRequest::Create { image, size }, SessionState::Connected(pool)) => {
                 pool.create_image(&image, size)?
@@ -139,7 +152,9 @@ impl OpenReplica {
     }
 
     fn delete(mut self) -> Result<(), RbdError> {
-        // First, because Ceph refuses it for an image with snapshots, which must then stay whole.
+        // Otherwise each attempt that fails would leave a client to blocklist.
+        block_on(pollux_gateway::release(&self.fence, self.access))?;
+        // Before the sidecars, because Ceph refuses it for an image with snapshots, which must then stay whole.
         self.fence.delete()?;
         self.activity_log.remove()?;
         self.undo_journal.remove()
