@@ -14,6 +14,7 @@ use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    ceph::LabCeph,
     cleanup, cluster_setup,
     error::LabError,
     host_commands::LabNamespaceHost,
@@ -177,6 +178,15 @@ impl Lab {
     #[must_use]
     pub fn switch_namespace(&self) -> String {
         self.name.namespace(resource_names::SWITCH)
+    }
+
+    /// Starts a Ceph with this many OSDs on the cluster network. A lab can have one.
+    ///
+    /// # Errors
+    /// Ceph is not installed, or a step fails.
+    pub fn start_ceph(&self, osds: u8) -> Result<LabCeph, LabError> {
+        let _lock = LabLock::acquire(&self.name)?;
+        LabCeph::start(&self.name, &self.dir, osds)
     }
 
     /// Cuts links of the cluster network, but not of the guests' network. Idempotent.

@@ -17,6 +17,7 @@
 //!
 //! The demo, the system tests and `pollux lab` build on this. It calls `ip` and `nft`, and needs root.
 
+mod ceph;
 mod cleanup;
 mod cluster_setup;
 mod error;
@@ -32,6 +33,7 @@ mod resource_names;
 mod state_file;
 mod vm_cgroups;
 
+pub use ceph::{CEPH_POOL, LabCeph};
 pub use cleanup::leftovers;
 pub use cluster_setup::formation_timeout;
 pub use error::LabError;

@@ -1,6 +1,6 @@
 //! A lab's network namespaces and the veth pairs between them.
 
-use std::{collections::BTreeSet, path::Path};
+use std::{collections::BTreeSet, net::Ipv4Addr, path::Path};
 
 use crate::{
     error::LabError,
@@ -61,6 +61,13 @@ pub(crate) fn add_node(lab: &LabName, number: u8, has_second_link: bool) -> Resu
         ip(&["-n", &node, "address", "add", &address, "dev", STORAGE])?;
     }
     Ok(())
+}
+
+/// Creates the namespace of a storage server, on the cluster network.
+pub(crate) fn add_server(lab: &LabName, name: &str, address: Ipv4Addr) -> Result<(), LabError> {
+    let server = add_namespace(lab, name)?;
+    add_veth(&server, CLUSTER, &lab.namespace(SWITCH), &format!("cluster-{name}"), CLUSTER_SWITCH)?;
+    ip(&["-n", &server, "address", "add", &format!("{address}/24"), "dev", CLUSTER]).map(drop)
 }
 
 /// Connects or disconnects a port of a node. An uplink loses its carrier. A link between nodes fails silently, like a

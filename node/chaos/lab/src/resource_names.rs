@@ -23,6 +23,9 @@ pub const CLUSTER_PORT: u16 = 7700;
 pub const CLIENT_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 254);
 /// The namespace for clients.
 pub(crate) const CLIENTS: &str = "lan";
+/// The namespace of a lab's Ceph, and its address on the cluster network.
+pub(crate) const CEPH: &str = "ceph";
+pub(crate) const CEPH_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 250);
 /// The namespace that holds the two switches.
 pub(crate) const SWITCH: &str = "sw";
 /// Directory in which labs are found by name: each is a directory, or a link to one.
