@@ -90,7 +90,7 @@ impl Consensus {
             }
             // The current node may still write to the pool.
             Command::AdoptPool { pool, .. } => {
-                let node = self.watch().borrow().state.pools.get(pool).map(|pool| pool.node)?;
+                let node = self.watch().borrow().state.pools.get(pool)?.node?;
                 self.veto_pool_adoption(term, node)
             }
             Command::RollBack { .. }
@@ -127,6 +127,9 @@ impl Consensus {
             | Command::Cancel { .. }
             | Command::RecordDowntime { .. }
             | Command::AddPool { .. }
+            | Command::AddCephPool { .. }
+            | Command::SetCephLogin { .. }
+            | Command::ReportPoolPath { .. }
             | Command::RemovePool { .. }
             | Command::CreateVolume { .. }
             | Command::SetHaOverrides { .. }
@@ -215,6 +218,11 @@ impl Consensus {
         let mut intact_nodes = BTreeSet::new();
         for (id, replica) in &volume.replicas {
             if volume.in_sync.contains(id) && replica.is_healthy() {
+                if state.is_shared_pool(replica.pool) {
+                    let pool = state.pool_location(replica.pool);
+                    let why = format!("the shared pool {pool} has every write to volume {}", volume.name);
+                    return Some(LeaderProposalVeto::Reject(format!("{why}: no data has to be given up")));
+                }
                 intact_nodes.extend(state.node_of_replica(volume, *id));
             }
         }

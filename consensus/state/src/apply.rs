@@ -48,6 +48,8 @@ mod reserves;
 mod restores;
 mod scope_enforcement;
 mod settings;
+mod shared_pools;
+mod shared_replicas;
 mod shutdown;
 mod shutdown_reasons;
 mod sign_in;
@@ -395,6 +397,15 @@ impl ClusterState {
         replica <= self.last_replica_id && !self.former_clusters.iter().any(skipped)
     }
 
+    /// True if the data of `replica` may be deleted: it was in the log, and never will be again.
+    #[must_use]
+    pub fn was_replica_removed(&self, replica: ReplicaId) -> bool {
+        let is_wanted = self.volume_of_replica(replica).is_some()
+            || self.recycle_bin.has_replica(replica)
+            || self.images.cached.contains_key(&replica);
+        !is_wanted && self.has_issued_replica_id(replica)
+    }
+
     /// The current or former name of a node; `None` if no node has that id, or if it was removed so long ago that it is
     /// forgotten.
     #[must_use]
@@ -513,6 +524,9 @@ impl LogEntryApplier<'_> {
                 self.remove_node(*node, *expected_incarnation, *new_home, *lost)
             }
             Command::AddPool { name, path } => self.add_pool(name, path),
+            Command::AddCephPool { name, ceph } => self.add_ceph_pool(name, ceph),
+            Command::SetCephLogin { pool, monitors, user, key } => self.set_ceph_login(*pool, monitors, user, *key),
+            Command::ReportPoolPath { pool, is_lost } => self.record_pool_path(*pool, *is_lost),
             Command::AdoptPool { pool, path } => self.adopt_pool(*pool, path),
             Command::RemovePool { pool } => self.remove_pool(*pool),
             Command::CreateVolume { name, size, pools } => self.create_volume(name, *size, pools),

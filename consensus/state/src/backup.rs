@@ -27,11 +27,7 @@ use crate::{
     vm::Vm,
 };
 
-pub use crate::backup_ids::{BackupJobId, BackupTaskId, RepositoryId};
-
-/// The random name of secrets, such as a repository's key, which only the hosts' state directories hold.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct SecretsId(pub u64);
+pub use crate::backup_ids::{BackupJobId, BackupTaskId, RepositoryId, SecretsId};
 
 /// The cluster's backup repositories, jobs and tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! The IDs of backup repositories, jobs and tasks.
+//! The IDs of backup repositories, jobs and tasks, and of secrets.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,3 +13,7 @@ pub struct BackupJobId(pub u64);
 /// Identifies a task. Later tasks have higher numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BackupTaskId(pub u64);
+
+/// The random name of secrets, such as a repository's key, which only the hosts' state directories hold.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SecretsId(pub u64);

@@ -181,6 +181,16 @@ pub enum Command {
         /// Its path on that node.
         path: String,
     },
+    /// A pool of Ceph, whose fence `proposer` has tested, becomes a shared pool. Outcome: [`ApplyOutcome::PoolAdded`].
+    AddCephPool {
+        /// Its name, unique in the cluster.
+        name: String,
+        ceph: alloc::boxed::Box<crate::shared_pool::CephPool>,
+    },
+    /// A shared pool gets other monitors, or another user or key, which `proposer` has tested.
+    SetCephLogin { pool: PoolId, monitors: String, user: String, key: crate::backup_ids::SecretsId },
+    /// `proposer` has lost its path to a shared pool that other hosts reach, or has it again.
+    ReportPoolPath { pool: PoolId, is_lost: bool },
     /// A pool's storage is now attached to `proposer`, which has checked it: the previous host is dead or was
     /// reinstalled.
     AdoptPool {

@@ -168,6 +168,8 @@ pub const QUIET_MIGRATIONS_SINCE: u32 = 8;
 pub const UNDELETED_BACKUPS_SINCE: u32 = 8;
 /// The event of a VM's change names only that change, and a new name.
 pub const EXACT_CHANGE_EVENTS_SINCE: u32 = 8;
+/// There are shared pools, whose replicas have gateways.
+pub const SHARED_POOLS_SINCE: u32 = 8;
 
 impl Command {
     /// The cluster level that this entry needs: the first at which every daemon understands it. The entry is refused
@@ -196,6 +198,7 @@ impl Command {
             Self::ReportCrash { .. } | Self::ReportEntryDrop { .. } => CRASH_RESCUE_SINCE,
             Self::SetMemoryBudget { .. } => MEMORY_BUDGETS_SINCE,
             Self::SetDefaultPool { .. } => DEFAULT_POOL_SINCE,
+            Self::AddCephPool { .. } | Self::SetCephLogin { .. } | Self::ReportPoolPath { .. } => SHARED_POOLS_SINCE,
             Self::RewindVolumes { .. } => REWINDS_SINCE,
             Self::RecordAvailability { .. } => AVAILABILITY_SINCE,
             Self::ChangeSettings { .. }

@@ -67,6 +67,7 @@ pub mod rebuild;
 pub mod recycle_bin;
 mod refusal;
 pub mod settings;
+pub mod shared_pool;
 pub mod shutdown;
 pub mod single_sign_on;
 pub mod smbios_uuid;

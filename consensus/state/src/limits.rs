@@ -59,6 +59,8 @@ pub const OUTCOMES_MAX_LEVEL_6: usize = 8192;
 
 /// Pools of all nodes together.
 pub const POOLS_MAX: usize = 1024;
+/// Shared pools among those. Each takes a process on every host.
+pub const SHARED_POOLS_MAX: usize = 32;
 /// Volumes, snapshots included.
 pub const VOLUMES_MAX: usize = 32_768;
 /// Replicas that a new volume may have.
@@ -90,6 +92,10 @@ pub const DISKS_PER_PORT_GROUP: usize = 8;
 pub const CDROM_DRIVES: u8 = 2;
 /// Length of a pool's path, in bytes.
 pub const POOL_PATH_MAX: usize = 1024;
+/// Length of the list of a Ceph cluster's monitors, in bytes.
+pub const CEPH_MONITORS_MAX: usize = 2048;
+/// Length of the name of a Ceph pool, namespace or user, in bytes.
+pub const CEPH_NAME_MAX: usize = 128;
 /// Length of the reason why a replica cannot be used, in bytes. Longer texts are cut.
 pub const FAILURE_REASON_MAX: usize = 160;
 /// Maximum retention of an old replica after a storage migration, in milliseconds: four weeks. After that it is a

@@ -557,9 +557,7 @@ impl<'a> VmScheduler<'a> {
     /// The name of the volume, if all of its in-sync replicas are on unresponsive nodes.
     fn unreachable_volume(&self, volume: VolumeId) -> Option<&str> {
         let volume = self.state.volumes.get(&volume)?;
-        let is_reachable = |replica: ReplicaId| {
-            self.state.node_of_replica(volume, replica).is_some_and(|node| !self.unresponsive.contains(&node))
-        };
+        let is_reachable = |replica: ReplicaId| self.state.is_replica_up(volume, replica, &self.unresponsive);
         let is_usable = match volume.rewound_replica() {
             // A takeover has rewound this replica to the last epoch. The others still have the writes that were undone,
             // so nobody starts from them (safety rule 13).

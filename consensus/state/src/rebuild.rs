@@ -61,7 +61,7 @@ impl ClusterState {
     #[must_use]
     pub fn idle_volume_maintainer(&self, volume: &Volume) -> Option<NodeId> {
         let node_if_usable = |id: &ReplicaId| {
-            let node = self.node_of_replica(volume, *id)?;
+            let node = self.server_of_replica(volume, *id)?;
             let is_healthy = volume.replicas.get(id).is_some_and(Replica::is_healthy);
             if is_healthy && !self.recorded_availability.down.contains(&node) { Some(node) } else { None }
         };

@@ -36,6 +36,7 @@ mod reconfigure;
 mod recycle_bin;
 mod replicas;
 mod scheduler;
+mod shared_pools;
 mod shutdown;
 mod takeover_disk_rewinds;
 mod teams;

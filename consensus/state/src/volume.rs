@@ -31,22 +31,30 @@ use crate::{
     id::{Generation, NodeId, OpId, Owner, PoolId, ReplicaId, VmId, VolumeId},
     limits::VOLUME_BLOCK_BYTES,
     operation::ReplicaCopyReport,
+    shared_pool::{CephPool, Gateway},
     volume_restore::VolumeRestore,
 };
 
-/// A directory on a node that holds replicas. Users write it `NODE:NAME`. Its size and free space change without any
-/// decision of the cluster, so its node is asked for them.
+/// Storage for replicas: a directory on a node, which users write `NODE:NAME`, or a shared pool, which they write `NAME`.
+/// Its size and free space change without any decision of the cluster, so the hosts are asked for them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pool {
     /// Minted when it was added, never reused.
     pub id: PoolId,
-    pub node: NodeId,
-    /// Unique on its node.
+    /// `None`: it is shared.
+    pub node: Option<NodeId>,
+    /// Unique on its node. That of a shared pool is unique in the cluster.
     pub name: String,
-    /// Absolute path on its node.
+    /// Absolute path on its node, or the URL of a shared pool.
     pub path: String,
     /// The time at which it was added.
     pub since: UnixMs,
+    /// The storage of a shared pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ceph: Option<Box<CephPool>>,
+    /// The hosts that have lost their path to a shared pool. Others are the gateways of their volumes.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unreachable_from: BTreeSet<NodeId>,
 }
 
 /// A virtual disk.
@@ -175,6 +183,9 @@ pub struct Replica {
     /// The time at which it left the in-sync set, or failed if it is still a member; `None` also if that is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub degraded_since: Option<UnixMs>,
+    /// Present if its pool is shared.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gateway: Option<Gateway>,
 }
 
 /// A node's right to work on a volume while no VM runs with it.
@@ -274,11 +285,65 @@ pub enum StorageMigrationStage {
     },
 }
 
+impl Pool {
+    /// A pool that belongs to `node`.
+    #[must_use]
+    pub fn local(id: PoolId, node: NodeId, name: &str, path: &str, since: UnixMs) -> Self {
+        Self {
+            id,
+            node: Some(node),
+            name: name.into(),
+            path: path.into(),
+            since,
+            ceph: None,
+            unreachable_from: BTreeSet::new(),
+        }
+    }
+
+    /// True if it belongs to the cluster, and not to one node.
+    #[must_use]
+    pub fn is_shared(&self) -> bool {
+        self.node.is_none()
+    }
+
+    /// True if it is one of this node's own.
+    #[must_use]
+    pub fn is_on(&self, node: NodeId) -> bool {
+        self.node == Some(node)
+    }
+
+    /// True unless it belongs to one of the nodes that are `down`.
+    #[must_use]
+    pub fn is_up(&self, down: &BTreeSet<NodeId>) -> bool {
+        self.node.is_none_or(|node| !down.contains(&node))
+    }
+
+    pub(crate) fn on_ceph(id: PoolId, name: &str, ceph: &CephPool, since: UnixMs) -> Self {
+        Self {
+            id,
+            node: None,
+            name: name.into(),
+            path: ceph.url(),
+            since,
+            ceph: Some(Box::new(ceph.clone())),
+            unreachable_from: BTreeSet::new(),
+        }
+    }
+}
+
 impl Replica {
     /// An empty replica that its node has not created yet.
     #[must_use]
     pub fn pending(pool: PoolId) -> Self {
-        Self { pool, is_created: false, failure: None, cloned_from: None, is_filling: false, degraded_since: None }
+        Self {
+            pool,
+            is_created: false,
+            failure: None,
+            cloned_from: None,
+            is_filling: false,
+            degraded_since: None,
+            gateway: None,
+        }
     }
 
     /// True if its node has created it and reported no failure.
@@ -421,6 +486,10 @@ impl ClusterState {
     /// The replica or cached copy from which an image's `volume` can be cloned in `pool`.
     #[must_use]
     pub fn clone_source_in(&self, volume: &Volume, pool: PoolId) -> Option<ReplicaId> {
+        // A shared pool makes no clones.
+        if self.is_shared_pool(pool) {
+            return None;
+        }
         for (id, replica) in &volume.replicas {
             // A clone is made within one pool. A replica that a comparison found to differ from another may be the
             // corrupt one.
@@ -465,18 +534,21 @@ impl ClusterState {
         })
     }
 
-    /// A pool as users write it: `NODE:POOL`.
+    /// A pool as users write it: `NODE:POOL`, or only the name of a shared one.
     #[must_use]
     pub fn pool_location(&self, pool: PoolId) -> String {
         let Some(pool) = self.pools.get(&pool) else { return alloc::format!("{pool}") };
-        let node = self.node_name(pool.node);
-        alloc::format!("{node}:{}", pool.name)
+        match pool.node {
+            Some(node) => alloc::format!("{}:{}", self.node_name(node), pool.name),
+            None => pool.name.clone(),
+        }
     }
 
-    /// The pool of `node` that has this name or this path.
+    /// The pool of `node` that has this name or this path, or the shared pool of this name.
     #[must_use]
     pub fn conflicting_pool(&self, node: NodeId, name: &str, path: &str) -> Option<&Pool> {
-        self.pools.values().find(|pool| pool.node == node && (pool.name == name || pool.path == path))
+        let mut visible = self.pools.values().filter(|pool| pool.is_on(node) || pool.is_shared());
+        visible.find(|pool| pool.name == name || pool.path == path)
     }
 
     /// The location of a replica of `volume`, as `NODE:POOL`.
@@ -488,10 +560,10 @@ impl ClusterState {
         }
     }
 
-    /// The node that has a replica of `volume`.
+    /// The node that has a replica of `volume`. A shared replica is on none.
     #[must_use]
     pub fn node_of_replica(&self, volume: &Volume, replica: ReplicaId) -> Option<NodeId> {
         let pool = volume.replicas.get(&replica)?.pool;
-        self.pools.get(&pool).map(|pool| pool.node)
+        self.pools.get(&pool)?.node
     }
 }

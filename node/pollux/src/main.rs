@@ -1,4 +1,4 @@
-//! The `pollux` binary, which combines the daemon, its backup workers, its guests' rescuers and the CLI.
+//! The `pollux` binary, which combines the daemon, its backup and RBD workers, its guests' rescuers and the CLI.
 
 mod logging;
 mod offline_commands;
@@ -10,6 +10,9 @@ fn main() -> ExitCode {
     let first = arguments.next().unwrap_or_default();
     if first == pollux_daemon::RESCUER_ARGUMENT {
         return pollux_daemon::run_rescuer(&arguments.collect::<Vec<_>>());
+    }
+    if first == pollux_daemon::RBD_WORKER_ARGUMENT {
+        return pollux_daemon::run_rbd_worker();
     }
     if first == pollux_daemon::WORKER_ARGUMENT
         && let Some(memory_bytes) = arguments.next().and_then(|text| text.to_str()?.parse().ok())

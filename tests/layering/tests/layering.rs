@@ -40,7 +40,7 @@ net: wire
 vm: state wire
 replication: failpoints link memory state vm wire
 agent: api cgroup disk failpoints image link memory net qemu replication stamps state vm volume wire
-pools: disk failpoints link mirror raft stamps state volume wire
+pools: disk failpoints gateway link mirror raft rbd stamps state volume wire
 healing: state
 history: api wire
 leader: healing raft state wire

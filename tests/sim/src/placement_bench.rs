@@ -68,7 +68,7 @@ fn cluster(nodes: u64, vms: u64, rng: &mut SeededSimRng) -> ClusterState {
         let pool = PoolId(number);
         state.nodes.insert(id, host(id));
         let path = "/srv/fast".to_owned();
-        state.pools.insert(pool, Pool { id: pool, node: id, name: "fast".into(), path, since: 0 });
+        state.pools.insert(pool, Pool::local(pool, id, "fast", &path, 0));
     }
     for number in 1..=vms {
         let home = 1 + rng.below(nodes);

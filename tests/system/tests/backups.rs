@@ -24,7 +24,7 @@ pub(crate) fn add_vault(cluster: &TestCluster, dir: &std::path::Path) -> PathBuf
 }
 
 /// Backs up `web` while it writes, and checks that the backup shows one moment of that time. Returns the bytes read.
-fn back_up(cluster: &TestCluster, guest: &TestGuestClient, via: &str) -> u64 {
+pub(crate) fn back_up(cluster: &TestCluster, guest: &TestGuestClient, via: &str) -> u64 {
     guest.wait_disk_progress(SETTLE);
     let before = guest.flush_disk();
     let made: Value = cluster.run(via, "backup create web").json();
@@ -43,7 +43,7 @@ fn back_up(cluster: &TestCluster, guest: &TestGuestClient, via: &str) -> u64 {
 }
 
 /// Adds random data behind the workload's blocks, and returns a command that succeeds if the disk has them.
-fn write_payload(guest: &TestGuestClient, mib: u32) -> String {
+pub(crate) fn write_payload(guest: &TestGuestClient, mib: u32) -> String {
     let sum = format!("dd if=/dev/vda bs=1M skip=32 count={mib} iflag=direct 2> /dev/null | md5sum");
     guest.shell(&format!("dd if=/dev/urandom of=/dev/vda bs=1M seek=32 count={mib} iflag=fullblock conv=fsync"));
     format!("{sum} | grep {}", guest.shell(&sum).split(' ').next().unwrap())

@@ -4,6 +4,7 @@ mod automation;
 mod backups;
 mod block_device_pool;
 mod bridges;
+mod ceph;
 mod console;
 mod daemon_crash;
 mod debian;

@@ -19,6 +19,7 @@ use crate::{
 pub struct Baseline {
     level: u32,
     shutdowns: Shutdowns,
+    down: BTreeSet<NodeId>,
     nodes: Table<NodeId, Node>,
     pools: Table<PoolId, Pool>,
     vms: Table<VmId, Vm>,
@@ -40,6 +41,7 @@ impl ClusterState {
         Baseline {
             level: self.level,
             shutdowns: self.shutdowns.clone(),
+            down: self.recorded_availability.down.clone(),
             nodes: self.nodes.clone(),
             pools: self.pools.clone(),
             // Only the rows are needed, not the indexes.
@@ -57,6 +59,11 @@ impl ClusterState {
             || self.shutdowns != earlier.shutdowns
             || !self.nodes.is_unchanged_since(&earlier.nodes)
             || !self.pools.is_unchanged_since(&earlier.pools)
+    }
+
+    /// True if a node has been recorded as down, or as up again.
+    pub(crate) fn availability_changed_since(&self, earlier: &Baseline) -> bool {
+        self.recorded_availability.down != earlier.down
     }
 
     /// The volumes whose own record has changed, each with that record then and now.

@@ -36,8 +36,8 @@ impl ClusterState {
         }
         let owner = vm.phase.owner()?;
 
-        let mut volumes = vm.spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume));
-        volumes.find(|volume| {
+        let volumes = vm.spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume));
+        volumes.filter(|volume| self.shared_pool_of(volume).is_none()).find(|volume| {
             let node_of = |replica: &_| self.node_of_replica(volume, *replica);
             let is_on_one_node =
                 volume.replicas.keys().all(|replica| node_of(replica) == node_of(&volume.authoritative_replica));

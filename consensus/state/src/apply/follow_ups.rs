@@ -44,6 +44,8 @@ impl LogEntryApplier<'_> {
         self.end_finished_drains();
         // Any entry may have freed a slot, or made a queued migration obsolete.
         self.advance_migration_queue();
+        // After the queue, since a migration that starts may add replicas.
+        self.assign_gateways(&last);
 
         let changed = self.state.vms_changed_since(&last);
         // Statistics: failovers that can no longer complete, and the time that VMs spend unprotected.

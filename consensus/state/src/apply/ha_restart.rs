@@ -53,6 +53,9 @@ impl ClusterState {
     pub fn single_node_volumes<'a>(&'a self, spec: &'a VmSpec) -> impl Iterator<Item = &'a Volume> {
         let volumes = spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume));
         volumes.filter(|volume| {
+            if volume.replicas.values().any(|replica| self.is_shared_pool(replica.pool)) {
+                return false;
+            }
             let nodes = volume.replicas.keys().filter_map(|id| self.node_of_replica(volume, *id));
             nodes.collect::<BTreeSet<_>>().len() < 2
         })

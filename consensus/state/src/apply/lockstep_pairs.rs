@@ -75,6 +75,17 @@ impl ClusterState {
             return Ok(());
         }
 
+        let mut volumes = spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume));
+        if let Some((volume, pool)) = volumes.find_map(|volume| Some((volume, self.shared_pool_of(volume)?))) {
+            let why = format!(
+                "volume {} is in the shared pool {}, and lockstep needs a replica on each of two nodes; use restart \
+                 protection, or move the volume to local pools",
+                volume.name,
+                self.pool_location(pool)
+            );
+            return Err(Refusal::invalid("protection", why));
+        }
+
         let mut found = Vec::new();
         for volume in spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume)) {
             let locations: Vec<_> = volume.replicas.values().map(|replica| self.pool_location(replica.pool)).collect();

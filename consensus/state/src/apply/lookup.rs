@@ -191,7 +191,7 @@ impl ClusterState {
 
     /// The volumes with a replica on `node`.
     pub fn volumes_on(&self, node: NodeId) -> impl Iterator<Item = &Volume> {
-        let pools = self.pools.values().filter(|pool| pool.node == node);
+        let pools = self.pools.values().filter(|pool| pool.is_on(node));
         let mut volumes: Vec<&Volume> = pools.flat_map(|pool| self.volumes_in(pool.id)).collect();
         volumes.sort_by_key(|volume| volume.id);
         volumes.dedup_by_key(|volume| volume.id);

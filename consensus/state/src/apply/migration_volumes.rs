@@ -43,7 +43,7 @@ impl LogEntryApplier<'_> {
             }
             self.check_migratable(volume, request.from)?;
             self.check_new_replica(volume, request.pool)?;
-            if self.pool(request.pool)?.node != to {
+            if !self.pool(request.pool)?.is_on(to) {
                 let pool = self.state.pool_location(request.pool);
                 let target = self.node_name(to);
                 let reason = format!("{pool} is not on {target}, the VM's migration target");

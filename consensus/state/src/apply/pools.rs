@@ -36,7 +36,7 @@ impl LogEntryApplier<'_> {
 
         let id = self.state.last_pool_id.next();
         self.state.last_pool_id = id;
-        self.state.pools.insert(id, Pool { id, node, name: name.into(), path: path.into(), since });
+        self.state.pools.insert(id, Pool::local(id, node, name, path, since));
         let text = format!("pool {} was added: {path}", self.state.pool_location(id));
         self.record_event(EventSubject::node(node), text);
         Ok(ApplyOutcome::PoolAdded(id))
@@ -52,7 +52,10 @@ impl LogEntryApplier<'_> {
         check_path("path", path, POOL_PATH_MAX)?;
         // A witness stores no volumes.
         self.host(by)?;
-        if pool.node == by {
+        if pool.is_shared() {
+            return Err(Refusal::invalid("pool", format!("{was} is shared, and belongs to no node")));
+        }
+        if pool.is_on(by) {
             return Err(Refusal::invalid("pool", format!("{was} belongs to this node already")));
         }
         // The pools of one node must differ in name and path.
@@ -62,7 +65,7 @@ impl LogEntryApplier<'_> {
         }
 
         if let Some(pool) = self.state.pools.get_mut(&id) {
-            pool.node = by;
+            pool.node = Some(by);
             pool.path = path.into();
         }
         let text = format!("pool {was} is now {}: its storage is attached to that host", self.state.pool_location(id));
@@ -85,7 +88,7 @@ impl LogEntryApplier<'_> {
         self.empty_recycle_bin_of(&[id].into());
         self.state.images.cached.retain(|_, cached| cached.pool != id);
         self.state.pools.remove(&id);
-        self.record_event(EventSubject::node(node), format!("pool {location} was removed"));
+        self.record_event(EventSubject { node, ..EventSubject::default() }, format!("pool {location} was removed"));
         Ok(ApplyOutcome::Done)
     }
 
@@ -191,7 +194,7 @@ impl LogEntryApplier<'_> {
     }
 
     fn pools_of(&self, node: NodeId) -> BTreeSet<PoolId> {
-        self.state.pools.values().filter(|pool| pool.node == node).map(|pool| pool.id).collect()
+        self.state.pools.values().filter(|pool| pool.is_on(node)).map(|pool| pool.id).collect()
     }
 
     /// The names of these pools, for messages.

@@ -104,6 +104,9 @@ impl ClusterState {
             let Some(volume) = self.volumes.get_mut(&id).or(deleted) else { continue };
             volume.generation = Generation(volume.generation.0.saturating_add(RECOVERY_ID_GAP));
             volume.set_version = volume.set_version.saturating_add(RECOVERY_ID_GAP);
+            for gateway in volume.replicas.values_mut().filter_map(|replica| replica.gateway.as_mut()) {
+                gateway.generation = Generation(gateway.generation.0.saturating_add(RECOVERY_ID_GAP));
+            }
         }
 
         self.last_replica_id = ReplicaId(self.last_replica_id.0.saturating_add(RECOVERY_ID_GAP));

@@ -359,13 +359,12 @@ impl LogEntryApplier<'_> {
         record.degraded_since = if is_degraded { record.degraded_since.or(now) } else { None };
     }
 
-    /// A replica in one of the proposer's own pools.
+    /// A replica that the proposer serves.
     fn own_replica(&self, id: VolumeId, replica: ReplicaId) -> Result<&Replica, Refusal> {
         let volume = self.volume(id)?;
         let known = self.find_replica(volume, replica)?;
         let by = self.proposal.proposer;
-        let node = self.state.node_of_replica(volume, replica);
-        if node != Some(by) {
+        if self.state.server_of_replica(volume, replica) != Some(by) {
             let why = format!("its replica in {} belongs to another node", self.state.pool_location(known.pool));
             return Err(Refusal::wrong_volume_state(volume, why));
         }

@@ -30,7 +30,7 @@ impl ClusterState {
 
         // A guest must be off before the last in-sync replica of a disk goes away. A disk on the VM's own host alone is
         // no reason: that host stops its guests itself, or migrates them first.
-        self.data_volumes(vm)
+        self.node_bound_volumes(vm)
             .filter(|volume| self.in_sync_nodes(volume).all(|node| exiting.contains(&node)))
             .find_map(|volume| self.in_sync_nodes(volume).find(|node| *node != host))
             .map(ShutdownReason::DiskExiting)
@@ -55,13 +55,22 @@ impl ClusterState {
     /// True if `node` has the only in-sync replicas of one of the disks of `vm`.
     #[must_use]
     pub fn has_only_copy_of_a_disk(&self, node: NodeId, vm: &Vm) -> bool {
-        self.data_volumes(vm).any(|volume| self.in_sync_nodes(volume).all(|other| other == node))
+        self.node_bound_volumes(vm).any(|volume| self.in_sync_nodes(volume).all(|other| other == node))
     }
 
     /// True if the guest would hang without a quorum: it needs a lease or a secondary (safety rule 6), or its writes
     /// would wait for the eviction of another host's replica (safety rule 12).
     fn needs_quorum(&self, vm: &Vm) -> bool {
-        vm.protection != Protection::None || self.disk_nodes(vm).any(|node| node != vm.location())
+        let is_mirrored_to_shared_pool =
+            |volume: &Volume| volume.in_sync.len() > 1 && self.shared_pool_of(volume).is_some();
+        vm.protection != Protection::None
+            || self.disk_nodes(vm).any(|node| node != vm.location())
+            || self.data_volumes(vm).any(is_mirrored_to_shared_pool)
+    }
+
+    /// The disks of `vm` that are in sync only on nodes.
+    fn node_bound_volumes<'a>(&'a self, vm: &'a Vm) -> impl Iterator<Item = &'a Volume> {
+        self.data_volumes(vm).filter(|volume| self.shared_pool_of(volume).is_none())
     }
 
     /// The nodes with in-sync replicas of the disks of `vm`.

@@ -87,6 +87,10 @@ impl LogEntryApplier<'_> {
         // During a restore the replicas lack some of the data.
         check_restored(volume)?;
         self.check_writer(volume)?;
+        if let Some(shared) = sources.iter().find(|source| self.state.is_shared_replica(volume, **source)) {
+            let location = self.state.replica_location(volume, *shared);
+            return Err(Refusal::wrong_volume_state(volume, format!("the shared pool {location} has no snapshots")));
+        }
         let name = format!("{}@{label}", volume.name);
         self.check_volume_name_free(&name)?;
         let Some(sources) = in_sync_sources(volume, sources) else {

@@ -131,7 +131,7 @@ impl ClusterState {
                 vm.home == node.id || runs || vm.has_copy_on(node.id)
             };
             let has_vms = self.vms.values().any(is_on_node);
-            let has_pools = self.pools.values().any(|pool| pool.node == node.id);
+            let has_pools = self.pools.values().any(|pool| pool.is_on(node.id));
             let rule = "a witness has no VMs, no pools and not the CA's key";
             require(!has_vms && !has_pools && !node.holds_ca_key, rule, || node.name.clone())?;
         }

@@ -46,7 +46,7 @@ impl ClusterStateTransition<'_> {
             let Some(new) = after.pools.get(id) else {
                 let requested = matches!(proposal.command, Command::RemovePool { pool } if pool == *id);
                 let rule = "a pool is removed only on request, or with its node";
-                require(requested || after.is_removed(old.node), rule, name)?;
+                require(requested || old.node.is_some_and(|node| after.is_removed(node)), rule, name)?;
                 continue;
             };
             let requested =
@@ -54,13 +54,18 @@ impl ClusterStateTransition<'_> {
             // Adoption means that the storage of a dead or reinstalled host is now attached to another. Only that host
             // can check the storage, so it must be the proposer. Just the pool's node and path change.
             let keeps_identity = old.id == new.id && old.name == new.name && old.since == new.since;
-            let is_adopted = requested && new.node == proposal.proposer && keeps_identity;
-            require(old == new || is_adopted, "a pool changes only when another host adopts it", name)?;
+            let is_adopted = requested && new.is_on(proposal.proposer) && !old.is_shared() && keeps_identity;
+            let is_reported = matches!(proposal.command, Command::ReportPoolPath { pool, .. } if pool == *id)
+                && *old == crate::volume::Pool { unreachable_from: old.unreachable_from.clone(), ..new.clone() };
+            let has_new_login = matches!(proposal.command, Command::SetCephLogin { pool, .. } if pool == *id)
+                && *old == crate::volume::Pool { ceph: old.ceph.clone(), ..new.clone() };
+            let rule = "a pool changes only by its adoption, a report of a path, or a new login";
+            require(old == new || is_adopted || is_reported || has_new_login, rule, name)?;
         }
 
         for (id, new) in after.pools.iter().filter(|(id, _)| !before.pools.contains_key(id)) {
-            let own = *id > before.last_pool_id && new.node == proposal.proposer;
-            require(own, "a node adds pools of its own, under new ids", || id.to_string())?;
+            let own = *id > before.last_pool_id && (new.is_on(proposal.proposer) || new.is_shared());
+            require(own, "a node adds shared pools or its own, under new ids", || id.to_string())?;
         }
         Ok(())
     }
@@ -276,14 +281,20 @@ impl ClusterStateTransition<'_> {
             let is_still_filling = was.is_filling && !new.in_sync.contains(id);
             require(is.is_filling == is_still_filling, "a new replica is filling until it joins the set", what)?;
 
-            // These two fields also change with the in-sync set, without a report from the replica's node.
-            let reported_part =
-                Replica { is_filling: was.is_filling, degraded_since: was.degraded_since, ..is.clone() };
+            // The storage admits one node per generation, and never an older one (safety rule 39).
+            if let (Some(former), Some(gateway)) = (was.gateway, is.gateway) {
+                let is_fenced = former == gateway || gateway.generation > former.generation;
+                require(is_fenced, "another gateway has a higher generation", what)?;
+            }
+
+            // These fields also change without a report from the replica's node.
+            let Replica { is_filling, degraded_since, gateway, .. } = *was;
+            let reported_part = Replica { is_filling, degraded_since, gateway, ..is.clone() };
             if reported_part != *was {
                 let reported = matches!(self.volume_command(),
                     Some(&VolumeCommand::ReplicaMade { volume, replica }
                         | &VolumeCommand::ReplicaFailed { volume, replica, .. }) if volume == old.id && replica == *id);
-                let own = self.before.node_of_replica(old, *id) == Some(self.proposal.proposer);
+                let own = self.before.server_of_replica(old, *id) == Some(self.proposal.proposer);
                 require(reported && own, "only a replica's node reports its state", what)?;
             }
         }

@@ -55,9 +55,15 @@ impl ClusterState {
             // IDs count up from 1. One above the counter would be issued a second time (safety rule 19).
             let is_keyed = *id == pool.id && id.0 > 0 && *id <= self.last_pool_id;
             require(is_keyed, "a pool is keyed by its ID, which is not above the last issued", location)?;
-            require(self.nodes.contains_key(&pool.node), "a pool's node is a member", location)?;
-            require(names.insert((pool.node, &pool.name)), "names of pools are unique on their node", location)?;
-            require(paths.insert((pool.node, &pool.path)), "a directory is one pool", location)?;
+            require(pool.is_shared() == pool.ceph.is_some(), "a pool has either a node or shared storage", location)?;
+            let Some(node) = pool.node else {
+                let is_unique = self.pools.values().all(|other| other.id == *id || other.name != pool.name);
+                require(is_unique, "the name of a shared pool is unique", location)?;
+                continue;
+            };
+            require(self.nodes.contains_key(&node), "a pool's node is a member", location)?;
+            require(names.insert((node, &pool.name)), "names of pools are unique on their node", location)?;
+            require(paths.insert((node, &pool.path)), "a directory is one pool", location)?;
         }
         Ok(())
     }
@@ -92,6 +98,10 @@ impl ClusterState {
         // Two replicas in one pool would be lost together.
         let pools: BTreeSet<_> = volume.replicas.values().map(|replica| replica.pool).collect();
         require(pools.len() == volume.replicas.len(), "two replicas of a volume are never in one pool", name)?;
+        for replica in volume.replicas.values() {
+            let is_shared = self.is_shared_pool(replica.pool);
+            require(replica.gateway.is_some() == is_shared, "exactly the shared replicas have a gateway", name)?;
+        }
         require(pools.iter().all(|pool| self.pools.contains_key(pool)), "a replica's pool exists", name)
     }
 

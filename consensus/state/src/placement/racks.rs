@@ -84,7 +84,8 @@ impl VmScheduler<'_> {
         for volume in rack.iter().flat_map(|node| self.state.volumes_on(*node)) {
             let nodes: BTreeSet<NodeId> = self.replica_nodes(volume).collect();
             // A volume on a single node does not even survive that node, so the rack is not its problem.
-            if volume.snapshot.is_none() && nodes.len() > 1 && nodes.is_subset(rack) {
+            let is_confined = nodes.len() > 1 && nodes.is_subset(rack) && self.state.shared_pool_of(volume).is_none();
+            if volume.snapshot.is_none() && is_confined {
                 confined.insert(volume.id);
             }
         }

@@ -230,7 +230,10 @@ impl ClusterStateFixture {
             panic!("no volume")
         };
         for (replica, Replica { pool, .. }) in self.state.volumes[&volume].replicas.clone() {
-            self.accept(self.state.pools[&pool].node, VolumeCommand::ReplicaMade { volume, replica });
+            self.accept(
+                self.state.pools[&pool].node.expect("a local pool"),
+                VolumeCommand::ReplicaMade { volume, replica },
+            );
         }
         volume
     }
@@ -515,6 +518,22 @@ pub(super) fn remove(node: NodeId) -> Command {
 
 pub(super) fn add_pool(name: &str) -> Command {
     Command::AddPool { name: name.to_string(), path: format!("/srv/{name}") }
+}
+
+pub(super) fn add_ceph_pool(name: &str) -> Command {
+    let ceph = crate::shared_pool::CephPool {
+        monitors: "192.0.2.5".into(),
+        pool: "vms".into(),
+        namespace: String::new(),
+        user: "pollux".into(),
+        key: crate::backup::SecretsId(7),
+        image_tag: 9,
+    };
+    Command::AddCephPool { name: name.into(), ceph: ceph.into() }
+}
+
+pub(super) fn set_ceph_login(pool: PoolId) -> Command {
+    Command::SetCephLogin { pool, monitors: "192.0.2.6".into(), user: "next".into(), key: crate::backup::SecretsId(8) }
 }
 
 pub(super) fn create_volume(name: &str, pools: &[PoolId]) -> Command {

@@ -280,6 +280,9 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
             operator: Some("ada".into()),
         },
         Command::SetDefaultPool { name: Some("fast".into()) },
+        add_ceph_pool("ceph"),
+        Command::ReportPoolPath { pool: P1, is_lost: true },
+        set_ceph_login(P1),
     ];
     let number = |(at, command): (usize, Command)| Proposal {
         user: None,
@@ -454,7 +457,7 @@ fn add_volumes(cluster: &mut ClusterStateFixture) {
             VolumeCommand::BeginStorageMigration { volume: used, from, pool, retention_ms: 1_000, version, bandwidth };
         let op = cluster.begin(N1, begin);
         let replica = cluster.state.last_replica_id;
-        cluster.accept(cluster.state.pools[&pool].node, VolumeCommand::ReplicaMade { volume: used, replica });
+        cluster.accept(cluster.state.pools[&pool].node.unwrap(), VolumeCommand::ReplicaMade { volume: used, replica });
         version += 1;
         cluster.accept(N1, VolumeCommand::JoinSet { volume: used, replica, generation, version });
         version += 1;
@@ -742,7 +745,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
 
     let name = "p".repeat(NAME_MAX);
     let path = "/".repeat(POOL_PATH_MAX);
-    let pool = Pool { id: PoolId(u64::MAX), node: NodeId(u64::MAX), name, path, since: u64::MAX };
+    let pool = Pool::local(PoolId(u64::MAX), NodeId(u64::MAX), &name, &path, u64::MAX);
     state.pools = (0..POOLS_MAX as u64).map(|id| (PoolId(u64::MAX - id), pool.clone())).collect();
     let replica = Replica {
         pool: PoolId(u64::MAX),
@@ -751,6 +754,11 @@ fn largest_possible_state_fits_in_a_snapshot() {
         cloned_from: Some(ReplicaId(u64::MAX)),
         is_filling: true,
         degraded_since: Some(u64::MAX),
+        gateway: Some(crate::shared_pool::Gateway {
+            node: NodeId(u64::MAX),
+            generation: Generation(u64::MAX),
+            expects_release: true,
+        }),
     };
     let replicas = (0..REPLICAS_MAX as u64).map(|id| (ReplicaId(u64::MAX - id), replica.clone()));
     let replicas: BTreeMap<_, _> = replicas.collect();

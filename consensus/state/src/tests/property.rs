@@ -496,7 +496,7 @@ impl StateMachineProptestDriver {
         let writer = known.and_then(|volume| self.state.writer(volume)).map(|writer| writer.node);
         let holder = known.and_then(|volume| volume.hold).map(|held| held.owner.node);
         let entitled = match action.kind {
-            29..=32 => known.and_then(|volume| self.state.node_of_replica(volume, replica)),
+            29..=32 => known.and_then(|volume| self.state.server_of_replica(volume, replica)),
             35..=39 | 46 | 47 => writer,
             44 => holder,
             _ => None,
@@ -505,6 +505,7 @@ impl StateMachineProptestDriver {
         let incarnation = self.incarnation(by, action);
         let name = ["data", "logs", "root"][usize::from(action.variant % 3)];
         let command: Command = match action.kind {
+            24 if action.one_in(4) => add_ceph_pool("ceph"),
             24 => add_pool(["fast", "slow"][usize::from(action.variant % 2)]),
             25 => Command::RemovePool { pool: PoolId(u64::from(action.variant % 8)) },
             26 => create_volume(name, &[pool, PoolId(1 + action.node % 4)][..1 + usize::from(action.variant % 2)]),
@@ -517,6 +518,15 @@ impl StateMachineProptestDriver {
             }
             28 => VolumeCommand::GrowVolume { volume, size: (9 + u64::from(action.variant)) * GIB }.into(),
             29..=31 => VolumeCommand::ReplicaMade { volume, replica }.into(),
+            32 if action.one_in(2) => match self.state.shared_pools().next().map(|shared| shared.id) {
+                None if action.one_in(8) => set_ceph_login(pool),
+                None => add_ceph_pool("ceph"),
+                Some(shared) if action.one_in(4) => {
+                    Command::ReportPoolPath { pool: shared, is_lost: !action.one_in(3) }
+                }
+                Some(_) if action.one_in(5) => Command::ReportPoolPath { pool, is_lost: true },
+                Some(shared) => set_ceph_login(shared),
+            },
             32 => VolumeCommand::ReplicaFailed { volume, replica, reason: "torn".to_string() }.into(),
             33 => VolumeCommand::AddReplica { volume, pool, version }.into(),
             34 => VolumeCommand::RemoveReplica { volume, replica, version }.into(),
@@ -671,8 +681,7 @@ impl StateMachineProptestDriver {
     fn accompanying_volumes(&self, vm: VmId, to: NodeId, action: &RandomProposal) -> Vec<VolumeMigratingWithVm> {
         let of_vm = self.state.volumes.values().filter(|volume| volume.attached_vm == Some(vm));
         let one = |volume: &Volume| {
-            let free =
-                |pool: &&Pool| pool.node == to && volume.replicas.values().all(|replica| replica.pool != pool.id);
+            let free = |pool: &&Pool| pool.is_on(to) && volume.replicas.values().all(|replica| replica.pool != pool.id);
             let pool = self.state.pools.values().find(free)?.id;
             let from = *volume.replicas.keys().next()?;
             let version = volume.set_version.saturating_add_signed(action.skew);
@@ -751,7 +760,7 @@ impl StateMachineProptestDriver {
         let by = NodeId(action.node);
         let odd = action.one_in(16);
         if action.one_in(5) {
-            let has = |name: &str| self.state.pools.values().any(|pool| pool.node == by && pool.name == name);
+            let has = |name: &str| self.state.pools.values().any(|pool| pool.is_on(by) && pool.name == name);
             let elsewhere = self.state.pools.values().find(|pool| !has(&pool.name) || odd)?;
             return Some((by, Command::AdoptPool { pool: elsewhere.id, path: format!("/srv/of-{}", elsewhere.id) }));
         }

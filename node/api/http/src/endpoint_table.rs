@@ -90,7 +90,8 @@ macro_rules! verbs {
             "Pools and volumes. A pool, and a replica in it, is called `NODE:POOL`."
             Storage: storage_verbs {
                 Viewer Read GET "/v1/pools" pools() -> Vec<PoolView>, "All pools";
-                Admin Create POST "/v1/pools" add_pool(): AddPool -> PoolView, "Add a directory or a device as a pool";
+                Admin Create POST "/v1/pools" add_pool(): AddPool -> PoolView, "Add a directory, a device or a Ceph pool as a pool";
+                Admin SlowWrite POST "/v1/pools/{place}/login" set_pool_login(place): CephLogin -> PoolView, "Change the monitors, the user or the key of a pool on Ceph";
                 Admin Write DELETE "/v1/pools/{place}" remove_pool(place) -> PoolView, "Remove a pool that has no replicas";
                 Operator Create POST "/v1/volumes" create_volume(): CreateVolume -> VolumeView, "Create a volume";
                 Viewer Watch GET "/v1/volumes/{name}" volume/volume_after(name) -> VolumeView, "One volume";
@@ -247,20 +248,20 @@ pub(crate) mod types {
     pub(crate) use pollux_api::{
         AbortChaosRequest, AcceptStaleReplicaRequest, AddImage, AddNodeLink, AddNotifyChannel, AddPool, AddReplica,
         AddRepository, AddUser, AllowFaults, ApplyVm, AttachVolume, BackupDetailView, BackupJobView, BackupTaskView,
-        BackupView, BalanceVmsRequest, BulkAction, BulkResult, ChaosView, CloneSnapshot, CloneVm, ClusterSettingsView,
-        ClusterShutdownView, ClusterView, ConfirmRepositoryKey, CreateBackup, CreateBackupJob, CreateNic, CreateVm,
-        CreateVolume, DrainNode, DrainPlan, EjectIso, ExportVolume, FailoverDrillRequest, FaultForecast, FaultView,
-        GrantGroupRole, GrowVm, GrowVolume, HealingView, ImageView, ImportExportJobView, ImportImage, ImportMachine,
-        ImportVm, ImportVolume, InjectFault, InsertIso, InstallVm, IssuedUserKeyView, JoinTokenRequest, JoinTokenView,
-        LoadBalancePlanView, LockstepPreflight, MigrateVm, MoveVolume, NodeView, NotifyChannelView, OperationView,
-        PeerCheckView, PlacementExplanationView, PlanDevices, PlanVm, PoolView, Preflight, PreflightView, ProveBackup,
-        QuotaView, RecoverySheetView, RecycleBinView, ReleaseLostVmRequest, RemoteAccessView, RemoveNode,
-        RemoveRepository, RemovedView, RenameVolume, RepositoryCheckView, RepositoryLossView, RepositoryView,
-        ReserveUploadRequest, ResourceUsageSample, RestartVm, RestoreBackup, RestoredVmView, RevokeGroupRole,
-        SetBackupJob, SetClusterSettings, SetHaRestartMode, SetMemoryBudget, SetNodeLabelsRequest, SetNodeRack,
-        SetOidcProvider, SetQuota, SetRepository, SetUserRole, SetVm, SetVmAffinity, SetVmProtectionRequest, SetVolume,
-        SingleSignOnView, SnapshotCloneResultView, SnapshotRef, SnapshotView, StartVm, StopVm, TakeBack, Undelete,
-        UploadedFileView, UsageHistoryView, UsageView, UserView, VerificationView, VerifyRepository, VerifyVolume,
-        VmDefinition, VmFromImage, VmPlan, VmView, VolumeFromImage, VolumeView,
+        BackupView, BalanceVmsRequest, BulkAction, BulkResult, CephLogin, ChaosView, CloneSnapshot, CloneVm,
+        ClusterSettingsView, ClusterShutdownView, ClusterView, ConfirmRepositoryKey, CreateBackup, CreateBackupJob,
+        CreateNic, CreateVm, CreateVolume, DrainNode, DrainPlan, EjectIso, ExportVolume, FailoverDrillRequest,
+        FaultForecast, FaultView, GrantGroupRole, GrowVm, GrowVolume, HealingView, ImageView, ImportExportJobView,
+        ImportImage, ImportMachine, ImportVm, ImportVolume, InjectFault, InsertIso, InstallVm, IssuedUserKeyView,
+        JoinTokenRequest, JoinTokenView, LoadBalancePlanView, LockstepPreflight, MigrateVm, MoveVolume, NodeView,
+        NotifyChannelView, OperationView, PeerCheckView, PlacementExplanationView, PlanDevices, PlanVm, PoolView,
+        Preflight, PreflightView, ProveBackup, QuotaView, RecoverySheetView, RecycleBinView, ReleaseLostVmRequest,
+        RemoteAccessView, RemoveNode, RemoveRepository, RemovedView, RenameVolume, RepositoryCheckView,
+        RepositoryLossView, RepositoryView, ReserveUploadRequest, ResourceUsageSample, RestartVm, RestoreBackup,
+        RestoredVmView, RevokeGroupRole, SetBackupJob, SetClusterSettings, SetHaRestartMode, SetMemoryBudget,
+        SetNodeLabelsRequest, SetNodeRack, SetOidcProvider, SetQuota, SetRepository, SetUserRole, SetVm, SetVmAffinity,
+        SetVmProtectionRequest, SetVolume, SingleSignOnView, SnapshotCloneResultView, SnapshotRef, SnapshotView,
+        StartVm, StopVm, TakeBack, Undelete, UploadedFileView, UsageHistoryView, UsageView, UserView, VerificationView,
+        VerifyRepository, VerifyVolume, VmDefinition, VmFromImage, VmPlan, VmView, VolumeFromImage, VolumeView,
     };
 }

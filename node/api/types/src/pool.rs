@@ -1,6 +1,8 @@
-//! Pools: storage on nodes for the replicas of volumes.
+//! Pools: storage for the replicas of volumes, on a node or shared by all.
 
 use serde::{Deserialize, Serialize};
+
+use crate::repository::SecretText;
 
 /// State of a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -18,12 +20,13 @@ pub enum PoolState {
 /// A pool. Some fields come from its node, and are `null` if it does not respond or cannot use the pool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct PoolView {
-    /// Full name, as `NODE:POOL`.
+    /// Full name, as `NODE:POOL`. That of a shared pool has no node.
     pub place: String,
+    /// Empty for a shared pool.
     pub node: String,
     /// Its name on that node.
     pub name: String,
-    /// Path of its directory or device on that node.
+    /// Path of its directory or device on that node, or the URL of a shared pool.
     pub path: String,
     pub state: PoolState,
     /// Reason for a fault or an unknown state, or a warning.
@@ -49,6 +52,9 @@ pub struct PoolView {
     /// True if it has the name of the cluster's default pool.
     #[serde(default)]
     pub is_default: bool,
+    /// True if it belongs to the cluster, so that every host can use its volumes.
+    #[serde(default)]
+    pub is_shared: bool,
 }
 
 impl PoolView {
@@ -66,14 +72,19 @@ impl PoolView {
     /// The best usable pool for another replica of a volume that has replicas in `taken`: on another node and, if
     /// possible, in another rack. Next it should have the name of one of those, since a name stands for a storage tier.
     /// The cluster's default pools come before all others, unless the volume is in another pool already.
+    /// A replica in a shared pool is all that a volume needs, so it gets none beside it. Such a pool is chosen only
+    /// as the default, or for want of another.
     pub fn best_beside<'a>(pools: impl IntoIterator<Item = &'a Self>, taken: &[&Self]) -> Option<&'a Self> {
-        let usable = |pool: &&Self| pool.state == PoolState::Ready && taken.iter().all(|other| other.node != pool.node);
+        let fits_beside = |pool: &Self, other: &Self| !pool.is_shared && !other.is_shared && other.node != pool.node;
+        let usable =
+            |pool: &&Self| pool.state == PoolState::Ready && taken.iter().all(|other| fits_beside(pool, other));
         let shares_rack = |pool: &Self| pool.rack.is_some() && taken.iter().any(|other| other.rack == pool.rack);
         let has_other_name = |pool: &Self| taken.iter().all(|other| other.name != pool.name);
         let leaves_default = |pool: &Self| !pool.is_default && taken.iter().all(|other| other.is_default);
         pools.into_iter().filter(usable).min_by_key(|pool| {
             (
                 leaves_default(pool),
+                pool.is_shared,
                 shares_rack(pool),
                 has_other_name(pool),
                 std::cmp::Reverse(pool.placement_score()),
@@ -89,9 +100,25 @@ impl PoolView {
 pub struct AddPool {
     /// Its name, unique on its node.
     pub name: String,
-    /// Absolute path of the directory or device, without symbolic links: their targets could change.
+    /// Absolute path of the directory or device, without symbolic links: their targets could change. For a shared
+    /// pool, `rbd://POOL` or `rbd://POOL/NAMESPACE`.
     pub path: String,
     /// Its node; by default the responding node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
+    /// Required for a pool on Ceph.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ceph: Option<CephLogin>,
+}
+
+/// The monitors of a Ceph cluster, and a user of it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CephLogin {
+    /// As `mon_host` in `ceph.conf` lists them.
+    pub monitors: String,
+    /// With or without `client.`. It needs `profile rbd` on the monitors and on the pool.
+    pub user: String,
+    /// The user's key, in Base64. Only the hosts store it.
+    pub key: SecretText,
 }

@@ -45,8 +45,11 @@ pub struct ReplicaView {
     pub id: u64,
     /// Its pool, as `NODE:POOL`.
     pub place: String,
-    /// The pool's node.
+    /// The pool's node; empty if the pool is shared.
     pub node: String,
+    /// The node through which a shared replica is used.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gateway: Option<String>,
     pub state: ReplicaState,
     /// True if it is in the in-sync set of the cluster's log.
     pub in_sync: bool,

@@ -10,16 +10,16 @@ use bytes::Bytes;
 use futures::{future::BoxFuture, stream::BoxStream};
 use pollux_api::{
     AcceptStaleReplicaRequest, AddImage, AddNodeLink, AddPool, AddReplica, ApiError, ApplyVm, AttachVolume,
-    BalanceVmsRequest, BulkAction, BulkResult, CloneVm, ClusterSettingsView, ClusterShutdownView, ClusterView,
-    CreateNic, CreateVm, CreateVolume, DeleteVm, DeleteVolume, DrainNode, DrainPlan, EjectIso, EventsQuery, EventsView,
-    ExportVolume, FailoverDrillRequest, GrowVm, GrowVolume, HealingView, ImageView, ImportExportJobView, ImportImage,
-    ImportMachine, ImportVm, ImportVolume, InsertIso, InstallVm, JoinTokenRequest, JoinTokenView, ListQuery,
-    LoadBalancePlanView, LockstepPreflight, MigrateVm, MoveVolume, NodeView, OperationView, PeerCheckView,
-    PlacementExplanationView, PlanDevices, PlanVm, PoolView, Preflight, PreflightView, ReleaseLostVmRequest,
-    RemoveNode, RemovedView, RenameVolume, ReserveUploadRequest, RestartVm, SetClusterSettings, SetHaRestartMode,
-    SetMemoryBudget, SetNodeLabelsRequest, SetNodeRack, SetVm, SetVmAffinity, SetVmProtectionRequest, SetVolume,
-    StartVm, StopVm, TakeBack, UploadedFileView, UserView, VerificationView, VerifyVolume, VmDefinition, VmFromImage,
-    VmPlan, VmSerialConsoleLog, VmView, VolumeFromImage, VolumeView, console::ConsoleStartPosition,
+    BalanceVmsRequest, BulkAction, BulkResult, CephLogin, CloneVm, ClusterSettingsView, ClusterShutdownView,
+    ClusterView, CreateNic, CreateVm, CreateVolume, DeleteVm, DeleteVolume, DrainNode, DrainPlan, EjectIso,
+    EventsQuery, EventsView, ExportVolume, FailoverDrillRequest, GrowVm, GrowVolume, HealingView, ImageView,
+    ImportExportJobView, ImportImage, ImportMachine, ImportVm, ImportVolume, InsertIso, InstallVm, JoinTokenRequest,
+    JoinTokenView, ListQuery, LoadBalancePlanView, LockstepPreflight, MigrateVm, MoveVolume, NodeView, OperationView,
+    PeerCheckView, PlacementExplanationView, PlanDevices, PlanVm, PoolView, Preflight, PreflightView,
+    ReleaseLostVmRequest, RemoveNode, RemovedView, RenameVolume, ReserveUploadRequest, RestartVm, SetClusterSettings,
+    SetHaRestartMode, SetMemoryBudget, SetNodeLabelsRequest, SetNodeRack, SetVm, SetVmAffinity, SetVmProtectionRequest,
+    SetVolume, StartVm, StopVm, TakeBack, UploadedFileView, UserView, VerificationView, VerifyVolume, VmDefinition,
+    VmFromImage, VmPlan, VmSerialConsoleLog, VmView, VolumeFromImage, VolumeView, console::ConsoleStartPosition,
 };
 use pollux_auth::ApiKeySecret;
 use pollux_http::{
@@ -452,6 +452,10 @@ impl Storage for Daemon {
 
     fn add_pool(&self, request: AddPool) -> impl Future<Output = Result<PoolView, ApiError>> {
         self.volumes.add_pool(request)
+    }
+
+    async fn set_pool_login(&self, place: &str, request: CephLogin) -> Result<PoolView, ApiError> {
+        Box::pin(self.volumes.set_pool_login(place, request)).await.map_err(|error| error.pool(place))
     }
 
     fn remove_pool(&self, place: &str) -> impl Future<Output = Result<PoolView, ApiError>> {

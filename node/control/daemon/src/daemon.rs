@@ -113,6 +113,7 @@ impl Daemon {
             peers: peers.clone(),
             local: local.clone(),
             healing: healing.clone(),
+            secrets: secrets.clone(),
             verifications: Arc::default(),
         });
         let operations =

@@ -1,4 +1,4 @@
-//! The passwords and URLs of notification channels, and the client secret of single sign-on, as
+//! The passwords and URLs of notification channels, the client secret of single sign-on and the keys of Ceph users, as
 //! [files on each host](crate::secret_files).
 
 use std::{collections::BTreeSet, time::Duration};
@@ -71,7 +71,8 @@ pub(crate) async fn fetch(service: &HostSecretService, id: SecretsId) -> Result<
 fn needed(state: &ClusterState) -> BTreeSet<SecretsId> {
     let of_channels = state.notifications.channels.values().filter_map(|channel| channel.secret);
     let of_provider = state.access.single_sign_on.as_ref().and_then(|settings| settings.provider.stored_secret);
-    of_channels.chain(of_provider).collect()
+    let of_pools = state.pools.values().filter_map(|pool| Some(pool.ceph.as_ref()?.key));
+    of_channels.chain(of_provider).chain(of_pools).collect()
 }
 
 /// Fetches the secrets that the state names, and deletes the others. Never returns.

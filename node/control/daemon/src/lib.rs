@@ -71,5 +71,5 @@ pub use nodes::witness_disk_durability::check as check_witness;
 pub use pollux_agent::qemu::QemuUidRange;
 pub use pollux_agent::qemu::{RESCUER_ARGUMENT, run_rescuer};
 pub use pollux_backup::{WORKER_ARGUMENT, WorkerProgram, run_worker};
-pub use pollux_pools::ScrubSettings;
+pub use pollux_pools::{RBD_WORKER_ARGUMENT, ScrubSettings, run_rbd_worker};
 pub use pollux_raft::{entry_drop::EntryDropError, quorum_loss_recovery::SurvivorLogError};

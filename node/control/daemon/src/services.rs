@@ -15,7 +15,7 @@
 //!   snapshots       --> VMs
 //!   VMs             --> operations, volumes, healing
 //!   operations      --> volumes
-//!   volumes         --> healing
+//!   volumes         --> healing, host secrets
 //!   local guests    --> uplinks
 //! ```
 //!
@@ -103,6 +103,7 @@ pub(crate) struct VolumeService {
     pub(crate) peers: Arc<PeerClient>,
     pub(crate) local: Arc<LocalRuntime>,
     pub(crate) healing: Arc<HealingService>,
+    pub(crate) secrets: Arc<HostSecretService>,
     pub(crate) verifications: Arc<ReplicaVerifyJobs>,
 }
 

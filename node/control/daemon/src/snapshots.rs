@@ -237,8 +237,7 @@ impl SnapshotService {
         volumes: &[&Volume],
     ) -> Result<BTreeSet<PoolId>, ApiError> {
         let replicas = volumes.iter().flat_map(|volume| volume.replicas.values());
-        let nodes: BTreeSet<NodeId> =
-            replicas.filter_map(|replica| Some(state.pools.get(&replica.pool)?.node)).collect();
+        let nodes: BTreeSet<NodeId> = replicas.filter_map(|replica| state.pools.get(&replica.pool)?.node).collect();
         let reports = usage_on(&self.peers, &nodes).await;
         let reported: BTreeSet<PoolId> = reports.iter().map(|usage| usage.pool).collect();
         // A reflink clones a file without copying its data. `supports_snapshots` says that the pool's file system
@@ -251,6 +250,13 @@ impl SnapshotService {
                 |id: &ReplicaId| volume.replicas.get(id).is_some_and(|replica| reflink.contains(&replica.pool));
             // Only an in-sync replica has the data to clone.
             if !volume.in_sync.iter().any(can_reflink) {
+                if let Some(pool) = state.shared_pool_of(volume) {
+                    let place = state.pool_location(pool);
+                    let reason =
+                        format!("no snapshot can be taken of volume {}: it is in the shared pool {place}", volume.name);
+                    let error = ApiError::new(ErrorCode::SnapshotUnsupported, reason).volume(&volume.name);
+                    return Err(error.hint("take a backup or a clone instead: `pollux backup`, `pollux vm clone`"));
+                }
                 let mut pools = volume.in_sync.iter().filter_map(|id| Some(volume.replicas.get(id)?.pool));
                 if let Some(pool) = pools.find(|pool| !reported.contains(pool)) {
                     let place = state.pool_location(pool);

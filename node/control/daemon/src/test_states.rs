@@ -31,7 +31,7 @@ pub(crate) fn three_nodes() -> ClusterState {
             uplinked_bridges: Default::default(),
             links: Default::default(),
         };
-        let pool = Pool { id: PoolId(id), node: node.id, name: "fast".into(), path: "/srv/fast".into(), since: 0 };
+        let pool = Pool::local(PoolId(id), node.id, "fast", "/srv/fast", 0);
         state.nodes.insert(node.id, node);
         state.pools.insert(pool.id, pool);
     }

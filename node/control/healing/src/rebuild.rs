@@ -259,7 +259,8 @@ impl<'a> RebuildPlanner<'a> {
         let host = state.nodes.get(&vm.phase.owner()?.node)?;
         let node_of = |id: &ReplicaId| state.nodes.get(&state.node_of_replica(volume, *id)?);
         let is_on_host = |id: &ReplicaId| node_of(id).is_some_and(|node| node.id == host.id);
-        if volume.migration.is_some() || volume.replicas.keys().any(is_on_host) {
+        let is_near = volume.replicas.keys().any(is_on_host) || state.shared_pool_of(volume).is_some();
+        if volume.migration.is_some() || is_near {
             return None;
         }
 
@@ -341,7 +342,7 @@ impl<'a> RebuildPlanner<'a> {
         let pool = self.placer.choose_on(need.to, volume, need.from, |node| is_busy(&self.receiving, node));
         let pool = pool.map_err(|why| RebuildWait::Blocked(RebuildBlocker::NoPool(why)))?;
         self.check_backoff(volume, self.retry_delay_ms(pool.id))?;
-        if is_busy(&self.receiving, pool.node) {
+        if pool.node.is_some_and(|node| is_busy(&self.receiving, node)) {
             return Err(RebuildWait::Queued);
         }
 
@@ -351,7 +352,9 @@ impl<'a> RebuildPlanner<'a> {
         }
         self.running += 1;
         *self.sending.entry(sender).or_default() += 1;
-        *self.receiving.entry(pool.node).or_default() += 1;
+        if let Some(receiver) = pool.node {
+            *self.receiving.entry(receiver).or_default() += 1;
+        }
 
         let version = volume.set_version;
         Ok(match need.from {

@@ -151,8 +151,9 @@ impl<'a> ReplicaPlacer<'a> {
 
         let mut suitable = Vec::new();
         let mut closest = NoPool::NoNode;
-        for pool in state.pools.values().filter(|pool| only.is_none_or(|node| node == pool.node)) {
-            let Some(node) = state.nodes.get(&pool.node) else { continue };
+        for pool in state.pools.values().filter(|pool| only.is_none_or(|node| pool.is_on(node))) {
+            // Only a user puts a volume into a shared pool.
+            let Some(node) = pool.node.and_then(|node| state.nodes.get(&node)) else { continue };
             let Some(space) = self.seen.pools.get(&pool.id) else { continue };
 
             // The replica to be replaced occupies its pool, but another pool of its node may be used.
@@ -179,7 +180,7 @@ impl<'a> ReplicaPlacer<'a> {
         PlacementContext {
             volume,
             vm,
-            replica_nodes: self.pools_of(volume, from).filter_map(|pool| state.nodes.get(&pool.node)).collect(),
+            replica_nodes: self.pools_of(volume, from).filter_map(|pool| state.nodes.get(&pool.node?)).collect(),
             siblings: other_disks.filter_map(|disk| state.volumes.get(&disk.volume)).collect(),
             model: model_replica.and_then(|replica| state.pools.get(&replica.pool)),
         }
@@ -195,7 +196,7 @@ impl<'a> ReplicaPlacer<'a> {
     ) -> PoolRank {
         let PlacementContext { volume, vm, replica_nodes, siblings, model } = context;
         let (on_node, elsewhere): (Vec<&Volume>, Vec<&Volume>) =
-            siblings.iter().partition(|sibling| self.pools_of(sibling, None).any(|pool| pool.node == node.id));
+            siblings.iter().partition(|sibling| self.pools_of(sibling, None).any(|pool| pool.is_on(node.id)));
         let all_bytes = elsewhere.iter().chain([volume]).map(|volume| data_bytes(self.seen, volume)).sum();
         let failures = self.failures.count(pool.id);
         let provisioned = self.provisioned.get(&pool.id).copied().unwrap_or_default() + volume.size;
@@ -228,7 +229,7 @@ impl<'a> ReplicaPlacer<'a> {
         let mut copies = Vec::new();
         let mut needed = BTreeMap::<PoolId, u64>::new();
         for volume in vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume)) {
-            if self.pools_of(volume, None).any(|pool| pool.node == node) {
+            if self.pools_of(volume, None).any(|pool| pool.is_on(node) || pool.is_shared()) {
                 continue;
             }
             let pool = self.migration_pool(volume, vm.location(), node)?;
@@ -244,12 +245,12 @@ impl<'a> ReplicaPlacer<'a> {
 
     /// The pool that a VM's migration uses by default: the target's only one, or the one with the name of the source's.
     fn migration_pool(&self, volume: &Volume, from: NodeId, to: NodeId) -> Option<PoolId> {
-        let pools: Vec<&Pool> = self.state.pools.values().filter(|pool| pool.node == to).collect();
+        let pools: Vec<&Pool> = self.state.pools.values().filter(|pool| pool.is_on(to)).collect();
         if let [only] = pools[..] {
             return Some(only.id);
         }
         let of_authority = || self.state.pools.get(&volume.replicas.get(&volume.authoritative_replica)?.pool);
-        let source = self.pools_of(volume, None).find(|pool| pool.node == from).or_else(of_authority)?;
+        let source = self.pools_of(volume, None).find(|pool| pool.is_on(from)).or_else(of_authority)?;
         pools.iter().find(|pool| pool.name == source.name).map(|pool| pool.id)
     }
 

@@ -50,7 +50,7 @@ impl SecondaryReplacementWait {
         let has_replicas =
             |node: &NodeId| state.has_replicas_on(&vm.spec, *node) && !is_losing_replica(state, vm, *node);
         let has_candidate = others.iter().any(has_replicas);
-        let has_pools = state.pools.values().any(|pool| others.contains(&pool.node));
+        let has_pools = state.pools.values().any(|pool| pool.node.is_some_and(|node| others.contains(&node)));
         let sender = if has_pools && !self.has_migrated { drained_secondary(state, vm) } else { None };
         if !has_candidate && sender.is_none() {
             return false;

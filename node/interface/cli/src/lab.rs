@@ -107,6 +107,9 @@ pub(crate) struct LabUpArgs {
     /// Directory for its files [default: /run/pollux-lab/NAME].
     #[arg(long)]
     dir: Option<PathBuf>,
+    /// Also start a Ceph with one OSD, and add it as the default pool, `ceph`. Needs ceph-mon, ceph-mgr and ceph-osd.
+    #[arg(long)]
+    ceph: bool,
 }
 
 /// Arguments of `lab exec`.
@@ -214,11 +217,35 @@ fn up(format: OutputFormat, verb: LabUpArgs) -> Result<(), CliError> {
     let program = program()?;
     let daemon = LabDaemonProgram::Pollux(program.clone());
     let config = LabConfig { name: verb.lab.name, nodes: verb.nodes, links: verb.links, daemon, dir: verb.dir };
-    let status = Lab::up(&config)?.status()?;
+    let lab = Lab::up(&config)?;
+    if verb.ceph
+        && let Err(error) = add_ceph(&lab)
+    {
+        Lab::down(lab.name())?;
+        return Err(error);
+    }
+    let status = lab.status()?;
     show(format, &status, |status| {
         let tour = tour::text(status, &shell_env::command_name(&program), tour::find_guest(&program).as_deref());
         format!("{}{tour}", status_text(status))
     })
+}
+
+fn add_ceph(lab: &Lab) -> Result<(), CliError> {
+    let ceph = lab.start_ceph(1)?;
+    let url = format!("rbd://{}", pollux_lab::CEPH_POOL);
+    let conf = format!("--conf={}", ceph.conf().display());
+    let keyring = format!("--keyring={}", ceph.keyring().display());
+    let program = program()?.display().to_string();
+    let add = [&program, "pool", "add", "ceph", &url, &conf, &keyring];
+    let make_default = [&program, "cluster", "set", "--default-pool", "ceph"];
+    for command in [&add[..], &make_default] {
+        let output = lab.host("n1")?.exec(command)?;
+        if output.code != Some(0) {
+            return Err(CliError::new(CliExit::Failed, format!("cannot add the lab's Ceph: {}", output.stderr.trim())));
+        }
+    }
+    Ok(())
 }
 
 /// Replaces this process with the command, so signals, terminal and exit code pass through.

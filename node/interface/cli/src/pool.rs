@@ -1,4 +1,6 @@
-//! `pollux pool`: directories and block devices on nodes that hold the replicas of volumes.
+//! `pollux pool`: the directories, block devices and Ceph pools that hold the replicas of volumes.
+
+mod ceph_files;
 
 use std::path::PathBuf;
 
@@ -6,6 +8,7 @@ use clap::{Args, Subcommand};
 use pollux_api::{AddPool, PoolState, PoolView};
 use pollux_display::natural_order::naturally_sorted;
 
+use self::ceph_files::CephArgs;
 use super::{
     CliContext,
     exit::CliError,
@@ -18,26 +21,37 @@ const EXAMPLES: &str = "Examples:
   pollux pool add fast /srv/fast              # on this node
   pollux pool add n2:fast /srv/fast           # on n2
   pollux pool add n2:fast /dev/disk/by-id/nvme-SAMSUNG_MZ_S4X9  # a whole device
+  pollux pool add ceph rbd://vms --conf ceph.conf --keyring pollux.keyring
   pollux volume create data --size 10G --pool n1:fast --pool n2:fast
 
 A pool is a directory on ext4, XFS or btrfs, used for nothing else. If it has a file system of its own, mount that \
 first. A marker file, .pollux-pool, ensures that an empty mount point is never mistaken for the pool.
 
 An empty block device gets an XFS file system, and the node's daemon mounts it. Give a device name that is the same \
-after a reboot. A device that was a pool before keeps its content.";
+after a reboot. A device that was a pool before keeps its content.
+
+A pool on Ceph is shared: it belongs to no node, and every host can run its VMs. The hosts need librbd. Before the \
+pool is added, two of them prove that Ceph refuses the writes of a host that was fenced.";
 
 /// Pool commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum PoolSubcommand {
-    /// Add a directory or a whole block device of a node as a pool.
+    /// Add a directory or a whole block device of a node as a pool, or a pool of Ceph for all nodes.
     #[command(after_help = EXAMPLES)]
     Add(AddPoolArgs),
     /// List all pools with their size, free and used space, and faults.
     List,
+    /// Change the monitors, the user or the key of a pool on Ceph. Open disks keep their connections.
+    Set {
+        /// Name of the shared pool.
+        name: String,
+        #[command(flatten)]
+        ceph: CephArgs,
+    },
     /// Remove a pool that has no replicas, or a failed one that holds only snapshots with another replica. Its
     /// directory stays; a device is unmounted.
     Remove {
-        /// The pool, as NODE:POOL.
+        /// The pool, as NODE:POOL, or the name of a shared one.
         #[arg(value_name = "NODE:POOL")]
         place: String,
     },
@@ -50,8 +64,10 @@ pub(crate) struct AddPoolArgs {
     /// is this node.
     #[arg(value_name = "[NODE:]NAME")]
     name: String,
-    /// Absolute path of the directory or block device on that node.
+    /// Absolute path of the directory or block device on that node, or rbd://POOL[/NAMESPACE].
     path: PathBuf,
+    #[command(flatten)]
+    ceph: CephArgs,
 }
 
 pub(crate) async fn run(context: &CliContext, verb: PoolSubcommand) -> Result<(), CliError> {
@@ -61,9 +77,13 @@ pub(crate) async fn run(context: &CliContext, verb: PoolSubcommand) -> Result<()
         PoolSubcommand::List => {
             context.show_read(&client.pools().await?, |pools| pool_table(&naturally_sorted(pools, |pool| &pool.place)))
         }
+        PoolSubcommand::Set { name, ceph } => {
+            let pool = client.set_pool_login(&name, &ceph.login()?).await?;
+            show(context.format, &pool, |pool| format!("the hosts now use this login for pool {}\n", pool.place))
+        }
         PoolSubcommand::Remove { place } => match client.remove_pool(&place).await {
             Ok(pool) => show(context.format, &pool, |pool| {
-                format!("pool {} is removed; {} on {} still exists\n", pool.place, pool.path, pool.node)
+                format!("pool {} is removed; {} still exists\n", pool.place, storage_of(pool))
             }),
             Err(error) => Err(suggest::for_pool(client, &place, error).await),
         },
@@ -72,7 +92,7 @@ pub(crate) async fn run(context: &CliContext, verb: PoolSubcommand) -> Result<()
 
 async fn add(context: &CliContext, verb: AddPoolArgs) -> Result<(), CliError> {
     let client = &context.client;
-    if client.is_remote() && !verb.name.contains(':') {
+    if client.is_remote() && !verb.name.contains(':') && ceph_url(&verb).is_none() {
         let hint = format!("name the node: NODE:{}", verb.name);
         return Err(CliError::usage("with --cluster any node may answer").hint(hint));
     }
@@ -86,21 +106,37 @@ async fn add(context: &CliContext, verb: AddPoolArgs) -> Result<(), CliError> {
     show(context.format, &added, |pool| {
         let free = pool.free_bytes.map(|free| format!(", {} free", bytes(free))).unwrap_or_default();
         let why = pool.why.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
-        format!("{} on {} is pool {}{free}{why}\n", pool.path, pool.node, pool.place)
+        format!("{} is pool {}{free}{why}\n", storage_of(pool), pool.place)
     })
 }
 
+fn storage_of(pool: &PoolView) -> String {
+    if pool.is_shared { pool.path.clone() } else { format!("{} on {}", pool.path, pool.node) }
+}
+
+fn ceph_url(verb: &AddPoolArgs) -> Option<String> {
+    verb.path.to_str().filter(|path| path.starts_with("rbd://")).map(str::to_owned)
+}
+
 fn request(verb: AddPoolArgs) -> Result<AddPool, CliError> {
+    let ceph_url = ceph_url(&verb);
     let (node, name) = match verb.name.split_once(':') {
         Some((node, name)) => (Some(node.to_owned()), name.to_owned()),
         None => (None, verb.name),
     };
+    if let Some(path) = ceph_url {
+        return Ok(AddPool { name, path, node, ceph: Some(verb.ceph.login()?) });
+    }
+    if verb.ceph != CephArgs::default() || (verb.path.is_relative() && verb.path.to_string_lossy().contains("://")) {
+        return Err(CliError::usage(format!("{} is not the URL of a Ceph pool", verb.path.display()))
+            .hint("write rbd://POOL; other shared storage is not supported"));
+    }
     // The working directory is only meaningful on this host.
     if verb.path.is_relative() && node.is_some() {
         return Err(CliError::usage(format!("{} is not an absolute path", verb.path.display()))
             .hint("give the absolute path on that node"));
     }
-    Ok(AddPool { name, path: absolute(&verb.path)?, node })
+    Ok(AddPool { name, path: absolute(&verb.path)?, node, ceph: None })
 }
 
 /// All pools, one per line.
@@ -164,9 +200,14 @@ mod tests {
 
     #[test]
     fn remote_pool_path_must_be_absolute() {
-        let add = |name: &str, path: &str| request(AddPoolArgs { name: name.into(), path: path.into() });
+        let add = |name: &str, path: &str| {
+            request(AddPoolArgs { name: name.into(), path: path.into(), ceph: CephArgs::default() })
+        };
         let remote = add("n2:fast", "/srv/fast").unwrap();
-        assert_eq!(remote, AddPool { name: "fast".into(), path: "/srv/fast".into(), node: Some("n2".into()) });
+        assert_eq!(
+            remote,
+            AddPool { name: "fast".into(), path: "/srv/fast".into(), node: Some("n2".into()), ceph: None }
+        );
         assert_eq!(add("fast", "/srv/fast").unwrap().node, None);
         assert!(add("fast", "fast").unwrap().path.ends_with("/fast"), "relative to the working directory");
         assert_eq!(add("n2:fast", "fast").unwrap_err().exit, crate::exit::CliExit::Usage);

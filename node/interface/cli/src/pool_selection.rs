@@ -23,12 +23,13 @@ pub(crate) async fn select_named_pools(client: &ApiClient, named: &[String]) -> 
 }
 
 fn select_from(pools: &[PoolView], named: &[String]) -> Result<Vec<String>, CliError> {
-    let (mut chosen, names): (Vec<String>, Vec<String>) = named.iter().cloned().partition(|name| name.contains(':'));
+    let is_one_pool = |name: &String| name.contains(':') || pools.iter().any(|pool| pool.place == *name);
+    let (mut chosen, names): (Vec<String>, Vec<String>) = named.iter().cloned().partition(is_one_pool);
     let mut taken: Vec<&PoolView> = pools.iter().filter(|pool| chosen.contains(&pool.place)).collect();
 
     // Each of several pools gets one replica.
     let (names, replicas_per_name) = match &names[..] {
-        [] => (vec![None], DEFAULT_REPLICAS),
+        [] if chosen.is_empty() => (vec![None], DEFAULT_REPLICAS),
         [name] if chosen.is_empty() => (vec![Some(name)], DEFAULT_REPLICAS),
         names => (names.iter().map(Some).collect(), 1),
     };

@@ -29,8 +29,10 @@ pub(crate) fn home(ctx: PageRenderContext<'_>) -> Markup {
         (vm_table::excerpt(ctx, VMS_SHOWN, vms_page::no_vms_text(ctx)))
         @if ctx.vms.len() > VMS_SHOWN { p.pager { a href="/vms" { "All " (ctx.vms.len()) " VMs" } } }
     };
-    let without_pool: Vec<_> =
-        ctx.schedulable_hosts().filter(|node| !ctx.pools.iter().any(|pool| pool.node == node.name)).collect();
+    let without_pool: Vec<_> = ctx
+        .schedulable_hosts()
+        .filter(|node| !ctx.pools.iter().any(|pool| pool.is_shared || pool.node == node.name))
+        .collect();
     let add_pool =
         html! { @if !without_pool.is_empty() { (actions::host::add_pool(&without_pool).primary().button(ctx)) } };
     html! {

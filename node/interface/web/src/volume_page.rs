@@ -53,7 +53,10 @@ fn replicas(ctx: PageRenderContext<'_>, volume: &VolumeView) -> Markup {
         };
         let cells = [
             html! { (replica.place) },
-            host_link(&replica.node),
+            match &replica.gateway {
+                Some(gateway) => html! { "shared" small { "gateway " (host_link(gateway)) } },
+                None => host_link(&replica.node),
+            },
             html! { (state) @if let Some(why) = &replica.why { small { (prose(why)) } } },
             html! { @if let Some(missing) = replica.lacks_bytes.filter(|missing| *missing > 0) { (bytes(missing)) } },
             remove,

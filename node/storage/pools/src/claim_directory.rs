@@ -46,7 +46,7 @@ impl NodeStorage {
             return Err(error);
         }
 
-        match state.pools.values().find(|pool| pool.node == *marked_node && pool.name == *marked_name) {
+        match state.pools.values().find(|pool| pool.is_on(*marked_node) && pool.name == *marked_name) {
             // The marker is left over from a removed pool of this node.
             None if *marked_node == me => {
                 remove_marker(path)?;

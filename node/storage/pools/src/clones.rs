@@ -78,7 +78,7 @@ impl NodeStorage {
     /// The pool of a replica, if it is this node's.
     fn local_pool_of<'a>(&self, state: &'a ClusterState, volume: VolumeId, replica: ReplicaId) -> Option<&'a Pool> {
         let replica = state.volumes.get(&volume)?.replicas.get(&replica)?;
-        state.pools.get(&replica.pool).filter(|pool| pool.node == self.inner.me.node)
+        state.pools.get(&replica.pool).filter(|pool| pool.is_on(self.inner.me.node))
     }
 
     /// Creates `replica` of volume `id` as a clone of `source`, unless it exists. Blocks, possibly for minutes.

@@ -4,7 +4,7 @@
 //! is current. From then on it is level-triggered: it reconciles this node's pools with the applied state
 //! ([`reconcile`]), and watches their storage ([`pool_monitor`]). It admits sessions from the writer named in that
 //! state ([`session_admission`]), and connects running volumes to their replicas and the log ([`volume_connector`]). It
-//! stops with the daemon, after the VMs.
+//! is the gateway of some replicas in shared pools ([`shared`]). It stops with the daemon, after the VMs.
 //!
 //! ```text
 //!   applied log --> reconcile --> POOL/volume-N-replica-M      created, removed, grown
@@ -37,6 +37,7 @@ mod restore;
 mod scratch;
 mod scrub;
 mod session_admission;
+mod shared;
 mod storage_migration;
 mod takeover_rollback;
 mod usage;
@@ -84,8 +85,10 @@ pub use block_device_pools::PoolDeviceError;
 pub use clones::ReplicaCloneError;
 pub use idle_volume_hold::{HeldIdleVolume, VolumeHoldError};
 pub use local_pools::PoolOpenError;
+pub use pollux_rbd::{RbdError, run_worker as run_rbd_worker};
 pub use restore::RestoreSource;
 pub use scrub::{ReplicaComparisonSummary, ReplicaMismatchSummary, ScrubSettings};
+pub use shared::{FenceTest, PoolKeySource, RBD_WORKER_ARGUMENT, SharedPoolError};
 pub use usage::{PoolCapacity, PoolUsage};
 pub use verify_replicas::{VolumeVerifyError, VolumeVerifyResult, VolumeVerifyStep};
 
@@ -126,6 +129,9 @@ struct NodeStorageInner {
     registry: ReplicaRegistry,
     engine: IoEngineKind,
     pools: Arc<LocalPools>,
+    ceph: shared::CephClient,
+    gateways: shared::Gateways,
+    probes: shared::PoolProbes,
     minter: IdGenerator,
     wall: WallClock,
     /// The volumes in use here.
@@ -170,6 +176,10 @@ pub struct StorageDeps {
     pub bulk_bandwidth: Arc<BandwidthBudget>,
     /// The data for volumes that are being restored.
     pub backups: Arc<dyn RestoreSource>,
+    /// This build of `pollux`, which is started for each open RBD image.
+    pub program: PathBuf,
+    /// The keys of the shared pools.
+    pub pool_keys: Arc<dyn PoolKeySource>,
     /// Speed and frequency of scrubs.
     pub scrub: ScrubSettings,
     /// Replicas bypass the host's page cache.
@@ -205,6 +215,8 @@ impl NodeStorage {
             failure_counts_dir,
             bulk_bandwidth: bulk,
             backups,
+            program,
+            pool_keys,
             scrub,
             direct_io,
             wall_clock,
@@ -217,6 +229,9 @@ impl NodeStorage {
                 mounts_dir,
                 PoolFailureCounts::new(failure_counts_dir),
             )),
+            ceph: shared::CephClient::new(program, pool_keys),
+            gateways: shared::Gateways::default(),
+            probes: shared::PoolProbes::default(),
             cluster,
             consensus,
             endpoint,
@@ -330,7 +345,7 @@ impl NodeStorage {
     }
 
     fn is_local_pool(&self, state: &ClusterState, pool: PoolId) -> bool {
-        state.pools.get(&pool).is_some_and(|pool| pool.node == self.inner.me.node)
+        state.pools.get(&pool).is_some_and(|pool| pool.is_on(self.inner.me.node))
     }
 
     fn is_local_replica(
@@ -362,13 +377,17 @@ impl NodeStorage {
             for id in state.affected_since(&baseline).volumes {
                 self.inner.watchers.notify(id);
                 match state.volumes.get(&id) {
-                    Some(volume) => self.maintain_if_idle(&state, volume),
+                    Some(volume) => {
+                        self.start_gateways(&state, volume);
+                        self.maintain_if_idle(&state, volume);
+                    }
                     None => self.inner.scrubs.forget(id),
                 }
             }
 
             if review_at <= Instant::now() || down != state.recorded_availability.down {
-                for volume in state.volumes_on(self.inner.me.node) {
+                let shared = state.shared_pools().flat_map(|pool| state.volumes_in(pool.id));
+                for volume in state.volumes_on(self.inner.me.node).chain(shared) {
                     self.maintain_if_idle(&state, volume);
                 }
                 review_at = Instant::now() + REVIEW_INTERVAL;

@@ -548,7 +548,7 @@ mod tests {
 
     fn pool(id: u64, name: &str, path: &Path) -> pollux_state::volume::Pool {
         let path = path.to_string_lossy().into_owned();
-        pollux_state::volume::Pool { id: PoolId(id), node: NodeId(1), name: name.into(), path, since: 0 }
+        pollux_state::volume::Pool::local(PoolId(id), NodeId(1), name, &path, 0)
     }
 
     fn local_pools(cluster: &str, node: NodeId, mounts: PathBuf) -> LocalPools {

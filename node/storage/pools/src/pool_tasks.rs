@@ -1,4 +1,4 @@
-//! Runs one task for each pool of this node, so that a pool that hangs holds up no other.
+//! Runs one task for each pool of this node and each shared pool, so that a pool that hangs holds up no other.
 //!
 //! A pool's task reconciles its replicas ([`super::reconcile`]) and monitors its storage ([`super::pool_monitor`]). It
 //! ends when the pool has been removed or has gone to another node; then the pool is closed.
@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use pollux_state::{changes::Baseline, id::PoolId};
+use pollux_state::{changes::Baseline, id::PoolId, shared_pool::CephPool, volume::Pool};
 
 use super::NodeStorage;
 
@@ -20,9 +20,11 @@ impl NodeStorage {
         loop {
             let state = applied.borrow_and_update().state.clone();
             if state.hosts_changed_since(&baseline) {
-                for pool in state.pools.values().filter(|pool| pool.node == self.inner.me.node) {
+                let me = self.inner.me.node;
+                let is_host = state.hosts().any(|host| host.id == me);
+                for pool in state.pools.values().filter(|pool| pool.is_on(me) || (pool.is_shared() && is_host)) {
                     if running.insert(pool.id) {
-                        tasks.push(self.run_pool_task(pool.id));
+                        tasks.push(self.run_pool_task(pool.clone()));
                     }
                 }
                 // A query may have opened a pool of a later state than this one.
@@ -43,7 +45,25 @@ impl NodeStorage {
         }
     }
 
-    async fn run_pool_task(&self, pool: PoolId) -> PoolId {
+    async fn login_changed(&self, pool: PoolId, ceph: &CephPool) {
+        let has_changed = |pool: &Pool| pool.ceph.as_deref() != Some(ceph);
+        // It fails only when the daemon stops.
+        let _ =
+            self.inner.consensus.watch().wait_for(|view| view.state.pools.get(&pool).is_some_and(has_changed)).await;
+    }
+
+    async fn run_pool_task(&self, record: Pool) -> PoolId {
+        let pool = record.id;
+        if let Some(ceph) = &record.ceph {
+            tokio::select! {
+                () = self.sweep_shared_pool(&record, ceph) => {}
+                () = self.probe_shared_pool(pool, ceph) => {}
+                // The task is started again.
+                () = self.login_changed(pool, ceph) => {}
+            }
+            self.inner.probes.forget(pool);
+            return pool;
+        }
         tokio::select! {
             () = self.reconcile_pool(pool) => {}
             () = self.monitor_pool(pool) => {}

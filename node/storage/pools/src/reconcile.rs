@@ -86,7 +86,7 @@ struct ReplicaWork {
 }
 
 /// Finds the changes that concern one pool, from one state to the next.
-struct PoolChangeTracker {
+pub(super) struct PoolChangeTracker {
     pool: PoolId,
     baseline: Baseline,
     recycle_bin: RecycleBin,
@@ -94,7 +94,7 @@ struct PoolChangeTracker {
 }
 
 impl PoolChangeTracker {
-    fn new(pool: PoolId) -> Self {
+    pub(super) fn new(pool: PoolId) -> Self {
         Self {
             pool,
             baseline: Baseline::default(),
@@ -105,7 +105,7 @@ impl PoolChangeTracker {
 
     /// The volumes whose replicas need attention since the last call, and whether any replica was removed. Deleted
     /// volumes and cached images have replicas, too.
-    fn advance<'a>(&mut self, state: &'a ClusterState) -> (Vec<&'a Volume>, bool) {
+    pub(super) fn advance<'a>(&mut self, state: &'a ClusterState) -> (Vec<&'a Volume>, bool) {
         let (changed, has_lost_replica) = local_changes(state, &self.baseline, self.pool);
         let has_purged = state.recycle_bin.has_lost_replicas_since(&self.recycle_bin, &BTreeSet::from([self.pool]));
         let has_uncached = state
@@ -228,7 +228,7 @@ impl NodeStorage {
     /// The replica of a volume in a pool of this node. A volume has at most one in each pool.
     fn desired_replica(&self, state: &ClusterState, volume: &Volume, pool: PoolId) -> Option<DesiredReplica> {
         let (id, replica) = volume.replicas.iter().find(|(_, replica)| replica.pool == pool)?;
-        let pool = state.pools.get(&pool).filter(|pool| pool.node == self.inner.me.node)?;
+        let pool = state.pools.get(&pool).filter(|pool| pool.is_on(self.inner.me.node))?;
         let name = replica_name(volume.id, *id);
         let location = match self.inner.pools.try_get(pool) {
             Ok(pool) => Some(Ok(LocalReplicaOpenParams { pool, name, engine: self.inner.engine, rewind: None })),
@@ -349,10 +349,7 @@ impl NodeStorage {
         let mut converged = true;
         for name in found.into_iter().map(|found| found.name) {
             let Some(replica) = parse_replica_name(&name) else { continue };
-            let is_wanted = state.volume_of_replica(replica).is_some()
-                || state.recycle_bin.has_replica(replica)
-                || state.images.cached.contains_key(&replica);
-            if is_wanted || !state.has_issued_replica_id(replica) {
+            if !state.was_replica_removed(replica) {
                 continue;
             }
 

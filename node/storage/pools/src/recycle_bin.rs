@@ -27,7 +27,7 @@ impl NodeStorage {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let state = self.state();
-            let ours = state.pools.values().filter(|pool| pool.node == self.inner.me.node);
+            let ours = state.pools.values().filter(|pool| pool.is_on(self.inner.me.node));
             for pool in ours.filter(|pool| state.recycle_bin.volumes_in(pool.id).next().is_some()) {
                 let Ok(open) = self.inner.pools.try_get(pool) else { continue };
                 let query = queries.entry(pool.id).or_insert_with(|| tokio::task::spawn_blocking(move || open.usage()));

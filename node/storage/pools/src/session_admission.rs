@@ -7,10 +7,10 @@ use pollux_state::{
     ClusterState,
     id::{Generation, NodeId, Owner, ReplicaId, VolumeId},
 };
-use pollux_volume::{LocalReplicaOpenParams, ReplicaClaim, ReplicaSessionAuthorizer};
+use pollux_volume::{LocalReplicaOpenParams, ReplicaClaim, ReplicaSessionAuthorizer, ReplicaStorage};
 use pollux_wire::rpc_error_codes::BoxError;
 
-use super::{NodeStorage, PoolOpenError, replica_name};
+use super::{NodeStorage, PoolOpenError, SharedPoolError, replica_name};
 
 /// Maximum time to wait for a pool that is being opened, in milliseconds, as after a start of the daemon. Less than the
 /// other node waits.
@@ -47,6 +47,8 @@ pub(super) enum ReplicaConnectError {
     #[error(transparent)]
     Pool(#[from] Arc<PoolOpenError>),
     #[error(transparent)]
+    Shared(#[from] SharedPoolError),
+    #[error(transparent)]
     PoolFull(#[from] pollux_volume::PoolFull),
     #[error(transparent)]
     Refused(#[from] pollux_volume::SessionRefusal),
@@ -56,7 +58,7 @@ pub(super) enum ReplicaConnectError {
 
 #[async_trait]
 impl ReplicaSessionAuthorizer for NodeStorage {
-    async fn admit(&self, from: NodeId, claim: &ReplicaClaim) -> Result<LocalReplicaOpenParams, BoxError> {
+    async fn admit(&self, from: NodeId, claim: &ReplicaClaim) -> Result<Box<dyn ReplicaStorage>, BoxError> {
         if claim.owner.node != from {
             return Err(ReplicaConnectError::WrongNode(from, claim.owner).into());
         }
@@ -70,12 +72,12 @@ impl ReplicaSessionAuthorizer for NodeStorage {
 }
 
 impl NodeStorage {
-    /// The location of the claimed replica, if the state allows the claim's owner to open it.
+    /// The storage of the claimed replica, if the state allows the claim's owner to open it.
     pub(super) async fn authorize(
         &self,
         state: &ClusterState,
         claim: &ReplicaClaim,
-    ) -> Result<LocalReplicaOpenParams, ReplicaConnectError> {
+    ) -> Result<Box<dyn ReplicaStorage>, ReplicaConnectError> {
         let ReplicaClaim { volume: id, replica, generation, owner, size, .. } = *claim;
         let volume = state.volumes.get(&id).ok_or(ReplicaConnectError::VolumeNotFound(id))?;
         let name = || volume.name.clone();
@@ -101,7 +103,11 @@ impl NodeStorage {
             return Err(ReplicaConnectError::Failed(name(), state.pool_location(record.pool), reason.clone()));
         }
 
-        let pool = state.pools.get(&record.pool).filter(|pool| pool.node == self.inner.me.node);
+        if let Some(gateway) = record.gateway {
+            return Ok(self.shared_storage(claim, gateway).await?);
+        }
+
+        let pool = state.pools.get(&record.pool).filter(|pool| pool.is_on(self.inner.me.node));
         let pool = pool.ok_or_else(|| ReplicaConnectError::NotLocal(name(), state.pool_location(record.pool)))?;
         let pool = self.inner.pools.get(pool, Duration::from_millis(POOL_MS_MAX)).await?;
         // An in-sync replica is always admitted: it may be the volume's only copy.
@@ -113,6 +119,11 @@ impl NodeStorage {
             Some(rewind) if rewind.replica == replica => Some(rewind.generation),
             Some(_) | None => None,
         };
-        Ok(LocalReplicaOpenParams { pool, name: replica_name(id, replica), engine: self.inner.engine, rewind })
+        Ok(Box::new(LocalReplicaOpenParams {
+            pool,
+            name: replica_name(id, replica),
+            engine: self.inner.engine,
+            rewind,
+        }))
     }
 }

@@ -538,7 +538,7 @@ mod tests {
         for (id, node) in [(1, secondary), (2, secondary), (3, NodeId(3))] {
             let name = format!("p{id}");
             let path = format!("/p{id}");
-            state.pools.insert(PoolId(id), Pool { id: PoolId(id), node, name, path, since: 0 });
+            state.pools.insert(PoolId(id), Pool::local(PoolId(id), node, &name, &path, 0));
         }
         moved.in_sync.insert(OLD);
         assert_eq!(secondary_replicas(&state, &moved, secondary, NOW), [NEW], "the old one goes now");

@@ -31,7 +31,7 @@ impl NodeStorage {
 
         let prepared = claims.iter().map(|(claim, epoch)| async {
             let location = self.authorize(state, claim).await?;
-            self.inner.registry.prepare_rewind(claim, &location, *epoch).await.map_err(ReplicaConnectError::Refused)
+            self.inner.registry.prepare_rewind(claim, &*location, *epoch).await.map_err(ReplicaConnectError::Refused)
         });
         let results = futures::future::join_all(prepared).await;
         let has_writes: Vec<bool> = match results.into_iter().collect() {

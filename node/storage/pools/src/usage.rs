@@ -51,7 +51,7 @@ pub struct PoolUsage {
 /// The space in a pool.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolCapacity {
-    /// Size of its file system, in bytes.
+    /// Size of its file system, in bytes; 0 for a shared pool whose storage does not report it.
     pub size: u64,
     /// Free space, in bytes. That of deleted volumes counts, since they are purged when it is needed.
     pub free: u64,
@@ -76,7 +76,7 @@ impl PoolCapacity {
     /// True if there is no space for new data.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        pollux_disk::is_full(self.size, self.free)
+        self.size > 0 && pollux_disk::is_full(self.size, self.free)
     }
 
     /// True if no more than a tenth is free.
@@ -121,7 +121,7 @@ impl NodeStorage {
     /// Examines all pools of this node.
     pub async fn usage(&self) -> Vec<PoolUsage> {
         let state = self.state();
-        let ours = state.pools.values().filter(|pool| pool.node == self.inner.me.node);
+        let ours = state.pools.values().filter(|pool| pool.is_on(self.inner.me.node));
         let queries = ours.map(|pool| async {
             let query = tokio::time::timeout(Duration::from_millis(QUERY_MS_MAX), self.query_pool(pool.clone()));
             let space =

@@ -45,6 +45,11 @@ impl ReplicaConnector for VolumeConnector {
         })
     }
 
+    fn is_shared(&self, replica: ReplicaId) -> bool {
+        let state = self.storage.state();
+        state.volumes.get(&self.volume).is_some_and(|volume| state.is_shared_replica(volume, replica))
+    }
+
     fn propose_change(&self, change: InSyncSetChange) -> BoxFuture<'static, ()> {
         let volume = self.volume;
         let generation = self.generation;
@@ -112,7 +117,7 @@ impl NodeStorage {
         let state = self.state();
         let not_found = || ReplicaConnectError::ReplicaNotFound(claim.replica);
         let volume = state.volumes.get(&claim.volume).ok_or_else(not_found)?;
-        let node = state.node_of_replica(volume, claim.replica).ok_or_else(not_found)?;
+        let node = state.server_of_replica(volume, claim.replica).ok_or_else(not_found)?;
 
         // After a rewind, no volume starts from a replica that was not rewound (safety rule 13). With an epoch, a
         // replica of this node can still be rewound from memory.
@@ -126,7 +131,7 @@ impl NodeStorage {
 
         if node == self.inner.me.node {
             let location = self.authorize(&state, &claim).await?;
-            return Ok(self.inner.registry.open_at_epoch(&claim, &location, epoch).await?.boxed());
+            return Ok(self.inner.registry.open_at_epoch(&claim, &*location, epoch).await?.boxed());
         }
         let address = state.nodes.get(&node).map(|node| node.address).ok_or(ReplicaConnectError::NodeNotFound(node))?;
         Ok(RemoteReplica::open(&self.inner.endpoint, &PeerAddress { node, address }, &claim).await?.boxed())

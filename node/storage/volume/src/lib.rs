@@ -20,33 +20,38 @@ mod activity_log;
 mod copy_stream_inbox;
 mod local;
 mod nvram;
+mod pool_directory;
 mod provider;
 mod qemu_drive;
 mod range_digest;
 mod registry;
 mod replica_client;
+mod replica_storage;
 mod session;
 mod session_claim;
 mod session_refusal;
 mod undo_journal;
 mod volume;
 
+pub use activity_log::file::empty_activity_log;
 pub use local::LocalReplica;
 pub use nvram::{
     FirmwareNvram, NvramInitError, NvramSaveObserver, TpmSaveTask, TpmSaver, TpmStateError, load as load_state, prepare,
 };
 pub use pollux_mirror::{EpochBoundary, MirrorStopReason};
+pub use pool_directory::LocalReplicaOpenParams;
 pub use provider::{VolumeProvider, VolumeUnavailable};
 pub use qemu_drive::{DriveHandle, DriveStats, QemuFacingDrive};
 pub use registry::{PoolFull, ReplicaRegistry, boot_id};
 pub use replica_client::{ReplicaClient, ReplicaReply, ReplicaRequest, ReplicaSessionLost};
+pub use replica_storage::{
+    OpenReplica, ReplicaSessionAuthorizer, ReplicaSidecars, ReplicaStorage, Sidecar, SidecarError,
+};
 pub use session::{
     BYTES_IN_FLIGHT_MAX, OPEN_TIMEOUT, REQUESTS_IN_FLIGHT_MAX, RemoteReplica, RemoteReplicaOpenError,
     ReplicaSessionEndReason, accept_copy_stream, serve,
 };
-pub use session_claim::{
-    LocalReplicaOpenParams, OpenedReplicaSession, ReplicaClaim, ReplicaSessionAuthorizer, ReplicaSessionId,
-};
+pub use session_claim::{OpenedReplicaSession, ReplicaClaim, ReplicaSessionId};
 pub use session_refusal::SessionRefusal;
 pub use volume::{
     BARRIER_TIMEOUT, BarrierError, BarrierHandle, BlockedRequest, ConnectedReplica, InSyncSet, InSyncSetChange,

@@ -8,10 +8,10 @@
 //! If a lockstep guest resumes from the end of an epoch, its session begins after later writes have been undone (rule
 //! 13).
 
-use std::{collections::BTreeMap, future::poll_fn, io, sync::Arc, task::Poll, time::Duration};
+use std::{collections::BTreeMap, future::poll_fn, io, sync::Arc, task::Poll};
 
 use parking_lot::Mutex;
-use pollux_disk::{PointInTimeClone, Pool, ReadSegment, ReplicaCreateError, ReplicaOpenError};
+use pollux_disk::{Pool, ReadSegment};
 use pollux_mirror::{ReplicaOp, ReplicaOpError, ReplicaOpTag};
 use pollux_wire::{
     id::{Generation, ReplicaId},
@@ -22,7 +22,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::{
     activity_log::{
-        file::{self, ActivityLogError, ActivityLogFile},
+        file::{self, ActivityLogError},
         frames::ActivityLogCorruption,
         ledger::ActivityLog,
     },
@@ -34,15 +34,11 @@ use crate::{
         shared_state::SharedReplicaState,
     },
     replica_client::{ReplicaReply, ReplicaRequest},
-    session_claim::{LocalReplicaOpenParams, OpenedReplicaSession, ReplicaClaim},
+    replica_storage::{OpenReplica, ReplicaStorage},
+    session_claim::{OpenedReplicaSession, ReplicaClaim},
     session_refusal::SessionRefusal,
     undo_journal::DiskWriteUndoJournal,
 };
-
-/// Maximum time to close a replica that a session has left.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval at which that is checked.
-const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Opens and fences sessions with local replicas. Clones share the registry.
 #[derive(Debug, Clone)]
@@ -90,8 +86,10 @@ struct ReplicaRegistryEntry {
     shared: SharedReplicaState,
     /// The generation whose writes may have to be undone.
     undo_generation: Generation,
-    /// It was opened since the daemon started.
+    /// It was opened since the daemon started, and since this node last became its gateway.
     opened_before: bool,
+    /// See [`ReplicaStorage::gateway_generation`].
+    gateway_generation: Option<Generation>,
 }
 
 /// The boot ID, which the kernel regenerates at each boot.
@@ -106,29 +104,6 @@ pub fn boot_id() -> io::Result<String> {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}; the replica is waiting for free space", ReplicaOpError::NoSpace)]
 pub struct PoolFull;
-
-impl LocalReplicaOpenParams {
-    /// Creates an empty replica of a volume of `size` bytes. Blocks on storage.
-    ///
-    /// # Errors
-    /// See [`ReplicaCreateError`].
-    pub fn create(&self, size: u64) -> Result<(), ReplicaCreateError> {
-        self.pool.create_with(&self.name, size, &[(file::NAME, &file::initial_contents())])
-    }
-
-    /// Like [`Self::create`], as a clone of a replica in the same pool. It gives up once `is_wanted` is false.
-    ///
-    /// # Errors
-    /// See [`ReplicaCreateError`].
-    pub fn create_clone(
-        &self,
-        source: &PointInTimeClone,
-        size: u64,
-        is_wanted: &dyn Fn() -> bool,
-    ) -> Result<(), ReplicaCreateError> {
-        self.pool.create_from(&self.name, (source, size), &[(file::NAME, &file::initial_contents())], is_wanted)
-    }
-}
 
 impl ReplicaRegistry {
     /// A registry without open replicas. `boot` is this host's [`boot_id`].
@@ -149,7 +124,7 @@ impl ReplicaRegistry {
     pub async fn open(
         &self,
         claim: &ReplicaClaim,
-        location: &LocalReplicaOpenParams,
+        location: &dyn ReplicaStorage,
     ) -> Result<OpenedReplicaSession<LocalReplica>, SessionRefusal> {
         self.open_at_epoch(claim, location, None).await
     }
@@ -162,7 +137,7 @@ impl ReplicaRegistry {
     pub async fn open_at_epoch(
         &self,
         claim: &ReplicaClaim,
-        location: &LocalReplicaOpenParams,
+        location: &dyn ReplicaStorage,
         epoch: Option<u64>,
     ) -> Result<OpenedReplicaSession<LocalReplica>, SessionRefusal> {
         let entry = self.entry(claim.replica)?;
@@ -192,27 +167,18 @@ impl ReplicaRegistry {
         let slot = ReplicaServerSessionHold::new(*claim, server, self.inner.tasks.clone());
         entry.slot = Some(Arc::clone(&slot));
         let client = LocalReplica::new(slot);
-        Ok(OpenedReplicaSession { client, dirty_map, boot_id: self.boot_id_in(&location.pool), written_generation })
-    }
-
-    /// The boot ID for the replicas in `pool`. A file system that fails loses its unflushed writes just as in a reboot,
-    /// so the ID changes with each failure (safety rule 12).
-    fn boot_id_in(&self, pool: &Pool) -> String {
-        match pool.failure_count() {
-            0 => self.inner.boot.clone(),
-            failures => format!("{}+{failures}", self.inner.boot),
-        }
+        Ok(OpenedReplicaSession { client, dirty_map, boot_id: location.boot_id(&self.inner.boot), written_generation })
     }
 
     /// Fences the previous owner, and stores the writes that would return the replica to the end of `epoch`. They take
-    /// effect at the next open, if [`LocalReplicaOpenParams::rewind`] says so. False if there are none.
+    /// effect at the next open, if [`ReplicaStorage::rewind`] says so. False if there are none.
     ///
     /// # Errors
     /// See [`SessionRefusal`].
     pub async fn prepare_rewind(
         &self,
         claim: &ReplicaClaim,
-        location: &LocalReplicaOpenParams,
+        location: &dyn ReplicaStorage,
         epoch: u64,
     ) -> Result<bool, SessionRefusal> {
         let entry = self.entry(claim.replica)?;
@@ -231,7 +197,7 @@ impl ReplicaRegistry {
 
         let sidecars = server.sidecars();
         let journal = DiskWriteUndoJournal { generation: claim.generation, writes };
-        journal.store(sidecars).await.map_err(|error| journal_failed(claim, &error))?;
+        journal.store(&*sidecars).await.map_err(|error| journal_failed(claim, &error))?;
         Ok(true)
     }
 
@@ -287,12 +253,20 @@ impl ReplicaRegistry {
 
 impl ReplicaRegistryEntry {
     /// Fences older sessions, and leaves the replica open and idle in `idle_server`.
-    async fn admit(&mut self, claim: &ReplicaClaim, location: &LocalReplicaOpenParams) -> Result<(), SessionRefusal> {
+    async fn admit(&mut self, claim: &ReplicaClaim, location: &dyn ReplicaStorage) -> Result<(), SessionRefusal> {
         self.check_claim(claim)?;
         let why = revoke_reason(claim, self.fence);
         // Set before anything is awaited: the generation counts even if the caller gives up waiting.
         self.fence = claim.generation;
         self.revoke(&why).await;
+
+        if self.gateway_generation != location.gateway_generation() {
+            // Another gateway may have written to it, so nothing that this node remembers of its content holds.
+            self.gateway_generation = location.gateway_generation();
+            self.opened_before = false;
+            self.idle_server = None;
+            self.shared.undo_log.lock().end_epoch(None);
+        }
 
         // A server that has failed or has another size is reopened, so that the pool checks the replica again.
         let is_usable = |server: &LocalReplicaIoHandler| server.failed().is_none() && server.size() == claim.size;
@@ -312,7 +286,7 @@ impl ReplicaRegistryEntry {
 
         if !self.opened_before {
             self.opened_before = true;
-            // An earlier incarnation of this daemon may have written under any generation up to this one.
+            // An earlier incarnation of this daemon, or another gateway, may have written under any generation up to this one.
             self.shared.record_write(seen);
         }
         if seen < claim.generation {
@@ -341,14 +315,14 @@ impl ReplicaRegistryEntry {
     async fn finish_rewind(
         &mut self,
         claim: &ReplicaClaim,
-        location: &LocalReplicaOpenParams,
+        location: &dyn ReplicaStorage,
     ) -> Result<(), SessionRefusal> {
         let Some(server) = &mut self.idle_server else { return Ok(()) };
         let failed = |error| journal_failed(claim, &error);
-        let journal = DiskWriteUndoJournal::load(server.sidecars()).await.map_err(failed)?;
+        let journal = DiskWriteUndoJournal::load(&*server.sidecars()).await.map_err(failed)?;
         let Some(DiskWriteUndoJournal { generation, writes }) = journal else { return Ok(()) };
 
-        if location.rewind == Some(generation) {
+        if location.rewind() == Some(generation) {
             tracing::info!(replica = %claim.replica, writes = writes.len(), "replaying the undo journal");
             for (offset, piece) in writes {
                 let range = offset..offset.saturating_add(piece.bytes().into());
@@ -361,7 +335,7 @@ impl ReplicaRegistryEntry {
             self.shared.undo_log.lock().end_epoch(None);
         }
 
-        DiskWriteUndoJournal::remove(server.sidecars()).await.map_err(failed)
+        DiskWriteUndoJournal::remove(&*server.sidecars()).await.map_err(failed)
     }
 
     /// Checks that the claim is newer than everything that was admitted before.
@@ -470,45 +444,30 @@ fn revoke_reason(claim: &ReplicaClaim, fence: Generation) -> ReplicaSessionRevok
 
 async fn open_server(
     claim: &ReplicaClaim,
-    location: &LocalReplicaOpenParams,
+    location: &dyn ReplicaStorage,
     shared: SharedReplicaState,
 ) -> Result<LocalReplicaIoHandler, SessionRefusal> {
-    let until = Instant::now() + CLOSE_TIMEOUT;
-    let replica = loop {
-        match location.pool.open_replica(&location.name, claim.size, location.engine).await {
-            // A session that has just left is still closing it: its threads release the file one after the other, and
-            // the kernel does not report when the lock is free.
-            Err(ReplicaOpenError::Busy { .. }) if Instant::now() < until => {
-                tokio::time::sleep(CLOSE_POLL_INTERVAL).await
-            }
-            opened => break opened,
+    let OpenReplica { data, sidecars } = location.open(claim).await?;
+    let error = match file::open(&*sidecars).await {
+        Ok((replayed, capacity)) => {
+            let activity = ActivityLog::new(replayed, claim.size, capacity);
+            return Ok(LocalReplicaIoHandler::new(data, activity, sidecars, shared));
         }
+        Err(error) => error,
     };
-    let replica = replica.map_err(|error| open_refusal(claim, &error))?;
 
-    let sidecars = replica.sidecars();
-    let opened = tokio::task::spawn_blocking(move || {
-        ActivityLogFile::open(sidecars.clone()).inspect_err(|error| {
-            // Recording the failure also shows it in the list of the pool's replicas.
-            if is_permanent(error)
-                && let Err(error) = sidecars.mark_failed(&error_chain(error))
-            {
-                tracing::error!(%error, "cannot record that a replica's log is damaged");
-            }
-        })
-    });
-    match opened.await {
-        Ok(Ok((log, replayed, capacity))) => Ok(LocalReplicaIoHandler::new(
-            Box::new(replica),
-            ActivityLog::new(replayed, claim.size, capacity),
-            log,
-            shared,
-        )),
-        Ok(Err(error @ (ActivityLogError::Missing | ActivityLogError::Damaged(_)))) => {
-            Err(SessionRefusal::OutOfUse { replica: claim.replica, why: error_chain(&error) })
+    let why = error_chain(&error);
+    // Recording the failure also shows it in the list of the pool's replicas.
+    if is_permanent(&error)
+        && let Err(error) = sidecars.mark_failed(why.clone()).await
+    {
+        tracing::error!(%error, "cannot record that a replica's log is damaged");
+    }
+    match error {
+        ActivityLogError::Missing | ActivityLogError::Damaged(_) => {
+            Err(SessionRefusal::OutOfUse { replica: claim.replica, why })
         }
-        Ok(Err(error @ ActivityLogError::Io(_))) => Err(unavailable(claim, &error_chain(&error))),
-        Err(error) => Err(unavailable(claim, &error.to_string())),
+        ActivityLogError::Io(_) => Err(unavailable(claim, &why)),
     }
 }
 
@@ -519,18 +478,6 @@ fn is_permanent(error: &ActivityLogError) -> bool {
             !matches!(damage, ActivityLogCorruption::Version { .. } | ActivityLogCorruption::UnknownRecord { .. })
         }
         ActivityLogError::Missing | ActivityLogError::Io(_) => false,
-    }
-}
-
-fn open_refusal(claim: &ReplicaClaim, error: &ReplicaOpenError) -> SessionRefusal {
-    let replica = claim.replica;
-    let why = error_chain(error);
-    match error {
-        ReplicaOpenError::NotFound { .. }
-        | ReplicaOpenError::NotAReplica { .. }
-        | ReplicaOpenError::WrongSize { .. }
-        | ReplicaOpenError::Failed { .. } => SessionRefusal::OutOfUse { replica, why },
-        ReplicaOpenError::Busy { .. } | ReplicaOpenError::Io { .. } => SessionRefusal::Unavailable { replica, why },
     }
 }
 

@@ -17,6 +17,7 @@ use pollux_wire::id::{Incarnation, NodeId, Owner, VolumeId};
 use super::*;
 use crate::{
     activity_log::frames,
+    pool_directory::{LocalReplicaOpenParams, SidecarFiles},
     replica_client::{ReplicaClient, ReplicaReply, ReplicaRequest, ReplicaSessionLost},
 };
 
@@ -89,9 +90,10 @@ impl ReplicaRegistryFixture {
     /// Opens the replica with a disk that holds its requests back. `divert`: jobs of the log write to this file.
     async fn open_stalled(&self, divert: Option<File>) -> SharedStalledIo {
         let replica = self.location.pool.open_replica("v", SIZE, IoEngineKind::Threads).await.unwrap();
-        let (mut log, replayed, capacity) = ActivityLogFile::open(replica.sidecars()).unwrap();
+        let log = Arc::new(SidecarFiles::new(replica.sidecars()));
+        let (replayed, capacity) = file::open(&*log).await.unwrap();
         if let Some(file) = divert {
-            log = log.diverted(file);
+            *log.log.lock() = Some(Arc::new(file));
         }
         let stalled = SharedStalledIo::default();
         let entry = self.registry.entry(REPLICA).unwrap();

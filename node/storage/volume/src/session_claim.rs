@@ -1,14 +1,9 @@
-//! Types for opening a replica session: the writer's claim, the replica's location, and the session's initial state.
+//! Types for opening a replica session: the writer's claim, and the session's initial state.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use async_trait::async_trait;
-use pollux_disk::{IoEngineKind, Pool};
 use pollux_mirror::ReplicaDirtyBitmaps;
-use pollux_wire::{
-    id::{Generation, NodeId, Owner, ReplicaId, VolumeId},
-    rpc_error_codes::BoxError,
-};
+use pollux_wire::id::{Generation, Owner, ReplicaId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 /// Numbers the sessions of one daemon incarnation. Within a generation, the later one wins.
@@ -40,18 +35,6 @@ impl ReplicaClaim {
     }
 }
 
-/// The location of a local replica, and how to open it.
-#[derive(Debug, Clone)]
-pub struct LocalReplicaOpenParams {
-    pub pool: Pool,
-    /// Its name in the pool.
-    pub name: String,
-    /// The I/O engine.
-    pub engine: IoEngineKind,
-    /// The generation of the undo journal that the log has committed for it, if any. Other journals are discarded.
-    pub rewind: Option<Generation>,
-}
-
 /// A new session with a replica.
 #[derive(Debug)]
 pub struct OpenedReplicaSession<S> {
@@ -65,11 +48,4 @@ pub struct OpenedReplicaSession<S> {
     /// The highest generation under which a guest may have written to it. `None`: its node runs an older version, which
     /// does not say.
     pub written_generation: Option<Generation>,
-}
-
-/// Admits sessions of other nodes. The daemon implements this, since it knows the replicated state.
-#[async_trait]
-pub trait ReplicaSessionAuthorizer: Send + Sync {
-    /// Returns the replica's location, or the reason why `from` may not open it. `claim.owner.node` is `from`.
-    async fn admit(&self, from: NodeId, claim: &ReplicaClaim) -> Result<LocalReplicaOpenParams, BoxError>;
 }

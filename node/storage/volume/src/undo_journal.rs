@@ -9,10 +9,11 @@
 use std::io;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
-use pollux_disk::{LockedReplicaDirectory, ReadSegment};
+use pollux_disk::ReadSegment;
 use pollux_wire::id::Generation;
 
-const NAME: &str = "undo";
+use crate::replica_storage::{ReplicaSidecars, Sidecar};
+
 const MAGIC: &[u8] = b"PLXUNDO1";
 /// Twice the data that a replica keeps for undoing.
 const BYTES_MAX: u64 = 512 << 20;
@@ -25,24 +26,23 @@ pub(crate) struct DiskWriteUndoJournal {
 }
 
 impl DiskWriteUndoJournal {
-    pub(crate) async fn store(self, sidecars: LockedReplicaDirectory) -> io::Result<()> {
-        tokio::task::spawn_blocking(move || sidecars.replace(NAME, &self.encode()).map(drop)).await?
+    pub(crate) async fn store(self, sidecars: &dyn ReplicaSidecars) -> io::Result<()> {
+        let bytes = tokio::task::spawn_blocking(move || self.encode()).await?;
+        sidecars.replace(Sidecar::UndoJournal, bytes.into()).await.map_err(io::Error::other)
     }
 
     /// `None`: the replica has no journal.
-    pub(crate) async fn load(sidecars: LockedReplicaDirectory) -> io::Result<Option<Self>> {
-        tokio::task::spawn_blocking(move || {
-            let Some((_, bytes)) = sidecars.read(NAME, BYTES_MAX)? else { return Ok(None) };
-            match Self::decode(bytes.into()) {
-                Some(journal) => Ok(Some(journal)),
-                None => Err(io::Error::new(io::ErrorKind::InvalidData, "it is damaged, or from a newer version")),
-            }
-        })
-        .await?
+    pub(crate) async fn load(sidecars: &dyn ReplicaSidecars) -> io::Result<Option<Self>> {
+        let found = sidecars.read(Sidecar::UndoJournal, BYTES_MAX).await.map_err(io::Error::other)?;
+        let Some(bytes) = found else { return Ok(None) };
+        match tokio::task::spawn_blocking(move || Self::decode(bytes.into())).await? {
+            Some(journal) => Ok(Some(journal)),
+            None => Err(io::Error::new(io::ErrorKind::InvalidData, "it is damaged, or from a newer version")),
+        }
     }
 
-    pub(crate) async fn remove(sidecars: LockedReplicaDirectory) -> io::Result<()> {
-        tokio::task::spawn_blocking(move || sidecars.remove(NAME)).await?
+    pub(crate) async fn remove(sidecars: &dyn ReplicaSidecars) -> io::Result<()> {
+        sidecars.remove(Sidecar::UndoJournal).await.map_err(io::Error::other)
     }
 
     fn encode(&self) -> Vec<u8> {

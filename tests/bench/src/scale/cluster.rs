@@ -138,7 +138,8 @@ impl<'a> LargeCluster<'a> {
     pub(super) async fn populate(&self, vms: u32) -> Result<()> {
         let state = self.state();
         let template = &state.vm_named(&client_vm(0)).context("there is no VM to copy")?.spec;
-        let pools: BTreeMap<NodeId, PoolId> = state.pools.values().map(|pool| (pool.node, pool.id)).collect();
+        let pools: BTreeMap<NodeId, PoolId> =
+            state.pools.values().filter_map(|pool| Some((pool.node?, pool.id))).collect();
         let created = stream::iter(0..vms as usize).map(|number| self.create_running_vm(number, template, &pools));
         created.buffer_unordered(CREATIONS_MAX).try_collect::<()>().await?;
 
@@ -290,7 +291,7 @@ fn affected_nodes(state: &ClusterState, baseline: &Baseline) -> BTreeSet<NodeId>
             if !replica.is_created
                 && let Some(pool) = state.pools.get(&replica.pool)
             {
-                nodes.insert(pool.node);
+                nodes.extend(pool.node);
             }
         }
     }

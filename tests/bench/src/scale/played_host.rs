@@ -228,7 +228,7 @@ impl PlayedHost {
 
 /// The proposals that the actors and the storage of a daemon would make now.
 fn next_commands(state: &ClusterState, me: Owner, off: &BTreeSet<NodeId>) -> Vec<Command> {
-    let Some(pool) = state.pools.values().find(|pool| pool.node == me.node) else {
+    let Some(pool) = state.pools.values().find(|pool| pool.is_on(me.node)) else {
         return vec![Command::AddPool { name: "main".into(), path: "/srv/main".into() }];
     };
 

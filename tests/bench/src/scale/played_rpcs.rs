@@ -61,7 +61,7 @@ impl PlayedService {
             Request::Volume(volume) => volume_status(&state, volume),
             Request::Volumes(volumes) => volumes.into_iter().map(|id| volume_status(&state, id)).collect(),
             Request::Pools => {
-                let pools = state.pools.values().filter(|pool| pool.node == self.node);
+                let pools = state.pools.values().filter(|pool| pool.is_on(self.node));
                 pools.map(|pool| pool_status(&state, pool.id)).collect()
             }
             Request::Compared => {

@@ -173,7 +173,7 @@ impl FuzzedProposalLog {
     fn pick_volumes(&self, input: &mut Unstructured<'_>, vm: VmId, to: NodeId) -> Result<Vec<VolumeMigratingWithVm>> {
         let mut along = Vec::new();
         for volume in self.state.volumes.values().filter(|volume| volume.attached_vm == Some(vm)) {
-            let pools = self.state.pools.values().filter(|pool| pool.node == to).map(|pool| pool.id);
+            let pools = self.state.pools.values().filter(|pool| pool.is_on(to)).map(|pool| pool.id);
             let pools: Vec<_> = pools.collect();
             let replicas: Vec<_> = volume.replicas.keys().copied().collect();
             if pools.is_empty() || input.ratio(1, 3)? {

@@ -96,7 +96,7 @@ pub(super) async fn write_local(host: &SimHost, write: SimReplicaWrite) -> bool 
 /// The next entry that the pool of a node needs.
 fn next_step(state: &ClusterState, node: NodeId) -> Option<Command> {
     let draining = state.nodes.get(&node)?.drain.is_some();
-    let Some(pool) = state.pools.values().find(|pool| pool.node == node).map(|pool| pool.id) else {
+    let Some(pool) = state.pools.values().find(|pool| pool.is_on(node)).map(|pool| pool.id) else {
         return (!draining).then(|| Command::AddPool { name: "fast".into(), path: "/srv/fast".into() });
     };
     let is_empty = state.vms_blocking_drain(node).next().is_none();

@@ -139,8 +139,9 @@ impl StateMachineProptestDriver {
     /// The next step that gives a volume that is being restored a writer.
     fn prepare_restore(&self, action: &RandomProposal, restoring: Option<&Volume>) -> (NodeId, Command) {
         let (volume, expect) = restoring.map_or((DATA, Generation(0)), |volume| (volume.id, volume.generation));
-        if let Some((replica, pending)) = restoring.and_then(|volume| volume.pending_replicas().next()) {
-            return (self.state.pools[&pending.pool].node, VolumeCommand::ReplicaMade { volume, replica }.into());
+        if let Some((replica, _)) = restoring.and_then(|volume| volume.pending_replicas().next()) {
+            let server = restoring.and_then(|volume| self.state.server_of_replica(volume, replica));
+            return (server.expect("its pool exists"), VolumeCommand::ReplicaMade { volume, replica }.into());
         }
         let by = NodeId(action.node);
         let purpose = VolumeHoldPurpose::Copy;

@@ -133,7 +133,7 @@ pub(crate) async fn inspect_repository(
     service.cluster.wait_applied(index).await?;
     let repository = repository_by_id(&service.cluster, id)?;
     let state = service.cluster.applied();
-    let own_pools = state.pools.values().filter(|pool| pool.node == service.cluster.identity.node());
+    let own_pools = state.pools.values().filter(|pool| pool.is_on(service.cluster.identity.node()));
     let pools = own_pools.map(|pool| (pool.name.clone(), pool.path.clone().into())).collect();
 
     let _permit = wait_for_worker_slot(service).await?;

@@ -80,7 +80,7 @@ pub(crate) async fn check_injectable(service: &ChaosService, order: &InjectFault
 }
 
 fn has_pools(cluster: &ClusterHandle) -> bool {
-    cluster.applied().pools.values().any(|pool| pool.node == cluster.identity.node())
+    cluster.applied().pools.values().any(|pool| pool.is_on(cluster.identity.node()))
 }
 
 /// Applies the fault until a deadline.

@@ -135,5 +135,8 @@ pub(super) fn needs_disks_of(state: &ClusterState, vm: &Vm, node: NodeId) -> boo
 /// True if the VM writes to a replica on another node, which it cannot drop without a quorum (safety rule 12).
 fn writes_elsewhere(state: &ClusterState, vm: &Vm, node: NodeId) -> bool {
     let mut volumes = vm.spec.data_disks().filter_map(|disk| state.volumes.get(&disk.volume));
-    volumes.any(|volume| volume.in_sync.iter().any(|replica| state.node_of_replica(volume, *replica) != Some(node)))
+    volumes.any(|volume| {
+        let is_only_shared = volume.in_sync.len() == 1 && state.shared_pool_of(volume).is_some();
+        !is_only_shared && volume.in_sync.iter().any(|replica| state.node_of_replica(volume, *replica) != Some(node))
+    })
 }

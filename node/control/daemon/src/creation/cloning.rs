@@ -53,6 +53,9 @@ impl CreationService {
         volume: &NewVolume,
         journal: &mut VmCreationJournal,
     ) -> Result<VolumeId, ApiError> {
+        if volume.pools.iter().any(|pool| self.cluster.applied().is_shared_pool(*pool)) {
+            return Box::pin(self.copy_image(of, volume, journal)).await;
+        }
         // A clone is made within one pool, so each pool first needs its own copy of the image.
         for pool in &volume.pools {
             Box::pin(self.cache_image(of, *pool, journal)).await?;
@@ -84,25 +87,62 @@ impl CreationService {
             .pool(pool))
     }
 
+    /// Creates `volume` as a full copy of the image's volume `of`, since a shared pool makes no clones.
+    async fn copy_image(
+        &self,
+        of: VolumeId,
+        volume: &NewVolume,
+        journal: &mut VmCreationJournal,
+    ) -> Result<VolumeId, ApiError> {
+        let data_max = self.writable_bytes(&volume.pools).await?;
+        let state = self.cluster.applied();
+        let serial = state.volumes.get(&of).and_then(|image| image.serial.clone());
+        let size = state.volumes.get(&of).map_or(volume.size, |image| image.size);
+        let blank = NewVolume::new(volume.name.clone(), size, volume.pools.clone(), NewVolumeSource::Blank);
+        let id = self.create_empty(&NewVolume { serial, ..blank }, journal).await?;
+
+        let Some((mut image, _slot)) = self.hold_image(of, || Ok(true)).await? else { return Ok(id) };
+        let copied = Box::pin(self.fill_from_image(&mut image, id, data_max)).await;
+        let released = image.release(true).await.map_err(hold_error);
+        copied.and(released)?;
+
+        // Only now, so that the copy's verification does not read the empty rest.
+        if volume.size > size {
+            self.cluster
+                .propose(pollux_state::VolumeCommand::GrowVolume { volume: id, size: volume.size }.into())
+                .await?;
+        }
+        Ok(id)
+    }
+
     /// Copies an image's volume to a pool, unless it is there.
     async fn cache_image(&self, of: VolumeId, pool: PoolId, journal: &mut VmCreationJournal) -> Result<(), ApiError> {
+        // The hold also keeps others from making the same copy.
+        let is_missing = || Ok(self.size_if_missing(of, pool)?.is_some());
+        let Some((mut image, _slot)) = self.hold_image(of, is_missing).await? else { return Ok(()) };
+        let copying = async {
+            // The previous holder may have made the copy.
+            let Some(size) = self.size_if_missing(of, pool)? else { return Ok(()) };
+            self.copy_to_pool(&mut image, of, size, pool, journal).await
+        };
+        let copied = Box::pin(copying).await;
+        let released = image.release(true).await.map_err(hold_error);
+        copied.and(released)
+    }
+
+    /// Waits for a slot and for an image's volume, to copy it. `None`: that is no longer needed.
+    async fn hold_image(
+        &self,
+        of: VolumeId,
+        is_needed: impl Fn() -> Result<bool, ApiError>,
+    ) -> Result<Option<(HeldIdleVolume, tokio::sync::SemaphorePermit<'_>)>, ApiError> {
         let deadline = Instant::now() + Duration::from_millis(CLONE_MS_MAX);
-        while self.size_if_missing(of, pool)?.is_some() {
+        while is_needed()? {
             self.cluster.reject_on_witness("copy an image")?;
             // The slot comes first, so that nobody waits for it while holding an image.
-            let slot = self.image_copy_slots.acquire().await;
-            // The hold also keeps others from making the same copy.
+            let slot = self.image_copy_slots.acquire().await.map_err(|_| crate::api_errors::stopping_error())?;
             match self.local.require_volumes()?.hold(of, VolumeHoldPurpose::Export).await {
-                Ok(mut image) => {
-                    let copying = async {
-                        // The previous holder may have made the copy.
-                        let Some(size) = self.size_if_missing(of, pool)? else { return Ok(()) };
-                        self.copy_to_pool(&mut image, of, size, pool, journal).await
-                    };
-                    let copied = Box::pin(copying).await;
-                    let released = image.release(true).await.map_err(hold_error);
-                    return copied.and(released);
-                }
+                Ok(image) => return Ok(Some((image, slot))),
                 // Somebody else may hold the image for a copy, which could be the one needed here.
                 Err(VolumeHoldError::Refused(..)) if Instant::now() < deadline => {
                     drop(slot);
@@ -111,7 +151,7 @@ impl CreationService {
                 Err(error) => return Err(hold_error(error)),
             }
         }
-        Ok(())
+        Ok(None)
     }
 
     /// The size of an image's volume, if `pool` has no copy of it to clone from.
@@ -137,13 +177,23 @@ impl CreationService {
         let name = format!("image-copy-{:.8}", self.cluster.ids.next_id().to_string());
         let volume = self.volumes.new_volume(Command::CreateVolume { name, size, pools: vec![pool] }, journal).await?;
 
+        // A generation above that of the copy's release means that somebody else has used it since.
+        let expect = self.fill_from_image(image, volume, data_max).await?;
+        self.cluster.propose(ImageCommand::CacheImage { of, volume, expect }.into()).await.map(drop)
+    }
+
+    /// Fills a new volume with an image's data. Returns its generation afterwards.
+    async fn fill_from_image(
+        &self,
+        image: &mut HeldIdleVolume,
+        volume: VolumeId,
+        data_max: u64,
+    ) -> Result<pollux_state::id::Generation, ApiError> {
         let mut copy = self.hold_new_volume(volume).await?;
-        // The release raises the generation once. A higher one means that somebody else has used the copy since.
-        let expect = copy.generation().next();
+        // The release raises the generation once.
+        let generation = copy.generation().next();
         let copied = pollux_image::copy_disk(image.disk(), copy.disk(), data_max).await.map_err(convert_error);
         let released = copy.release(copied.is_ok()).await.map_err(hold_error);
-        copied.and(released)?;
-
-        self.cluster.propose(ImageCommand::CacheImage { of, volume, expect }.into()).await.map(drop)
+        copied.and(released).map(|()| generation)
     }
 }

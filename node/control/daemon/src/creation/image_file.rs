@@ -136,7 +136,7 @@ impl CreationService {
                     self.inspect(unpacked, &file.request).await?
                 }
             };
-            self.create_from(image, file, volume, &job, journal).await
+            Box::pin(self.create_from(image, file, volume, &job, journal)).await
         };
         // Unwinding any further would delete large files on a thread of the runtime.
         let result = contain_job(importing).await;

@@ -220,7 +220,9 @@ impl CreationService {
         for id in pool_ids {
             let place = &state.pool_location(*id);
             let pool = pools.iter().find(|pool| pool.place == *place);
-            let free = pool.filter(|pool| pool.state == PoolState::Ready).and_then(|pool| pool.free_bytes);
+            // Ceph does not report its space without a manager.
+            let free =
+                pool.filter(|pool| pool.state == PoolState::Ready).map(|pool| pool.free_bytes.unwrap_or(u64::MAX));
             let free = free.ok_or_else(|| {
                 let reason =
                     pool.and_then(|pool| pool.why.clone()).unwrap_or_else(|| "it does not exist any more".to_owned());

@@ -24,10 +24,17 @@ impl HealingService {
         }
     }
 
-    /// The reports of the pools on the nodes that are up.
+    /// The reports of the pools on the nodes that are up, and of the shared ones.
     pub(crate) async fn pool_reports(&self, state: &ClusterState, seen: &Observations) -> Vec<PoolUsage> {
-        let with_pools: BTreeSet<_> = state.pools.values().map(|pool| pool.node).collect();
-        usage_on(&self.peers, &(&with_pools - &seen.down())).await
+        let with_pools: BTreeSet<_> = state.pools.values().filter_map(|pool| pool.node).collect();
+        let down = seen.down();
+        let up = &with_pools - &down;
+        let (mut reports, shared) = tokio::join!(
+            usage_on(&self.peers, &up),
+            crate::storage::SharedPoolReports::collect(&self.peers, state, &down)
+        );
+        reports.extend(state.shared_pools().filter_map(|pool| shared.best(pool.id)).cloned());
+        reports
     }
 
     /// Adds the pools' `reports`, and the replicas that are behind and do not catch up although their host is up.
@@ -37,7 +44,8 @@ impl HealingService {
         reports: &[PoolUsage],
         seen: &mut Observations,
     ) {
-        for PoolUsage { pool, space } in reports {
+        // Self-healing leaves the shared pools to their storage.
+        for PoolUsage { pool, space } in reports.iter().filter(|usage| !state.is_shared_pool(usage.pool)) {
             let Ok(capacity) = space else {
                 // The value is how long the pool has been failing. One report cannot tell; the leader measures it over
                 // many.

@@ -258,8 +258,8 @@ impl RunningDaemon {
         let _ = tokio::join!(stalls, self.api_stop.run_until_cancelled(Box::pin(counted)));
     }
 
-    /// Does the leader's work whenever this node leads, sends notifications, keeps the hosts' secrets in sync, and
-    /// schedules backups.
+    /// Does the leader's work whenever this node leads, sends notifications, keeps the hosts' secrets in sync,
+    /// schedules backups, and reports this host's paths to the shared pools.
     async fn do_cluster_work(&self) {
         let work = join4(
             Box::pin(pollux_leader::lead(&self.daemon.leader)),
@@ -267,7 +267,8 @@ impl RunningDaemon {
             supervise(|| host_secrets::synchronize(&self.daemon.secrets, &self.daemon.access)),
             supervise(|| backups::lead(&self.daemon.cluster)),
         );
-        self.guests_off.run_until_cancelled(work).await;
+        let paths = supervise(|| crate::storage::report_pool_paths(&self.daemon.volumes));
+        self.guests_off.run_until_cancelled(join(work, paths)).await;
     }
 
     /// Runs this node's injected faults, and those of tests.
@@ -384,6 +385,8 @@ impl RunningDaemon {
             failure_counts_dir: self.dir.pool_failures(),
             bulk_bandwidth,
             backups: Arc::new(DaemonRestoreSource(Arc::downgrade(&daemon.backups))),
+            program: self.config.backup_worker.path.clone(),
+            pool_keys: Arc::new(crate::storage::HostPoolKeys(Arc::downgrade(&daemon.secrets))),
             scrub: self.config.scrub,
             direct_io: self.config.direct_io,
             wall_clock: daemon.cluster.wall.clone(),

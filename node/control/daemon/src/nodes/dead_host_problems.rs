@@ -139,7 +139,7 @@ fn affected_volumes<'a>(state: &'a ClusterState, node: NodeId, down: &DownNodes)
     let mut unusable = Vec::new();
     let mut degraded = Vec::new();
     for volume in state.volumes_on(node).filter(|volume| volume.snapshot.is_none()) {
-        let is_reachable = |replica| state.node_of_replica(volume, replica).is_some_and(|host| !down.contains(&host));
+        let is_reachable = |replica| state.is_replica_up(volume, replica, down);
         // `in_sync` is the in-sync set. A stale replica cannot serve the volume.
         if volume.in_sync.iter().copied().any(is_reachable) {
             degraded.push(volume.name.as_str());

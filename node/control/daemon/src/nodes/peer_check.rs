@@ -66,7 +66,7 @@ impl NodeService {
         let storage = self.volumes.local.require_volumes()?;
         let state = self.cluster.applied();
         let mut pools = Vec::new();
-        for pool in state.pools.values().filter(|pool| pool.node == self.cluster.identity.node()) {
+        for pool in state.pools.values().filter(|pool| pool.is_on(self.cluster.identity.node())) {
             let directory = storage.pool_directory(pool).map_err(|error| std::io::Error::other(error_chain(&*error)));
             pools.push(host_probe::sync_latency(pool.name.clone(), directory));
         }

@@ -374,7 +374,7 @@ fn volume_loss(state: &ClusterState, volume: &Volume, gone: &BTreeSet<NodeId>) -
         has_sound_replica = true;
 
         let in_sync = volume.in_sync.contains(id);
-        let lost = state.node_of_replica(volume, *id).is_none_or(|node| gone.contains(&node));
+        let lost = state.node_of_replica(volume, *id).is_some_and(|node| gone.contains(&node));
         match (in_sync, lost) {
             (true, false) => return None,
             (true, true) => lost_in_sync.push(state.pool_location(replica.pool)),

@@ -32,6 +32,8 @@ const CHECK_MS_MAX: u64 = 5_000;
 const SAMPLE_MS_MAX: u64 = 12_000;
 /// Timeout for adding a pool, which is inspected and committed, in milliseconds.
 const ADD_POOL_MS_MAX: u64 = 30_000;
+/// Timeout for a host's part of a fence test, in milliseconds: more than its own.
+const FENCE_TEST_MS_MAX: u64 = 16_000;
 /// Time for a snapshot, in milliseconds: it freezes the guest's file systems, and other nodes copy their replicas.
 const SNAPSHOT_MS_MAX: u64 = 9_000 + pollux_api::CLONE_MS_MAX;
 /// Time for a guest's disk to grow, in milliseconds.
@@ -134,6 +136,10 @@ rpcs! {
     Sample(vm: VmId, to: NodeId) -> Result<MigrationForecastSample, RemoteError>, SAMPLE_MS_MAX, Again, Recent;
     /// Capacity and usage of the node's pools.
     Pools -> Vec<PoolUsage>, RPC_MS_MAX, Again, Local;
+    /// The shared pools as the node sees them.
+    SharedPools -> Vec<PoolUsage>, RPC_MS_MAX, Again, Local;
+    /// Takes the image of a new pool's fence test over, and writes to it.
+    TakeOverFenceTest(ceph: pollux_state::shared_pool::CephPool) -> Result<(), RemoteError>, FENCE_TEST_MS_MAX, Never, Local;
     /// The state of a volume that the node uses.
     Volume(volume: VolumeId) -> Option<LiveVolumeStatus>, RPC_MS_MAX, Again, Local;
     /// The same for several volumes, in their order.

@@ -95,7 +95,7 @@ fn check_role(role: PeerMembershipRole, rpc: &RpcRequest) -> Result<(), RpcError
     if matches!(rpc, RpcRequest::RepositorySecrets(_) | RpcRequest::ProbeGuest(..)) {
         return refuse("only members may access the data in backups");
     }
-    if matches!(rpc, RpcRequest::HostSecret(_) | RpcRequest::StoreHostSecret(..)) {
+    if matches!(rpc, RpcRequest::HostSecret(_) | RpcRequest::StoreHostSecret(..) | RpcRequest::TakeOverFenceTest(_)) {
         return refuse("only members may exchange secrets");
     }
     Ok(())
@@ -147,6 +147,10 @@ async fn dispatch(daemon: &Daemon, rpc: RpcRequest) -> Result<Bytes, RemoteError
         RpcRequest::CanRun(spec) => json::<ask::CanRun>(&daemon.local.hypervisor.blockers(&spec).await),
         RpcRequest::Sample(vm, to) => json::<ask::Sample>(&for_peer(handle_sample(&daemon.guests, vm, to).await)),
         RpcRequest::Pools => json::<ask::Pools>(&storage::local_usage(&daemon.local).await),
+        RpcRequest::SharedPools => json::<ask::SharedPools>(&storage::shared_usage(&daemon.local)),
+        RpcRequest::TakeOverFenceTest(ceph) => {
+            json::<ask::TakeOverFenceTest>(&storage::take_over_fence_test(daemon.local.volumes(), &ceph).await)
+        }
         RpcRequest::Volume(volume) => json::<ask::Volume>(&storage::local_volume_status(&daemon.local, volume)),
         RpcRequest::Volumes(volumes) => json::<ask::Volumes>(
             &volumes.into_iter().map(|id| storage::local_volume_status(&daemon.local, id)).collect(),

@@ -269,8 +269,7 @@ pub(crate) async fn wait_cloned(cluster: &ClusterHandle, volumes: &[VolumeId]) -
 /// Waits until each replica of these volumes is cloned, has failed, or is on a node that is down.
 pub(crate) async fn wait_settled(cluster: &ClusterHandle, volumes: &[VolumeId]) {
     let is_settled = |state: &ClusterState| {
-        let is_down =
-            |pool| state.pools.get(&pool).is_none_or(|pool| state.recorded_availability.down.contains(&pool.node));
+        let is_down = |pool| state.pools.get(&pool).is_none_or(|pool| !pool.is_up(&state.recorded_availability.down));
         let mut pending = volumes.iter().filter_map(|id| state.volumes.get(id)).flat_map(Volume::pending_replicas);
         pending.all(|(_, replica)| replica.failure.is_some() || is_down(replica.pool))
     };

@@ -248,7 +248,7 @@ fn stale_copy(
     for (&id, replica) in &volume.replicas {
         let in_sync = volume.in_sync.contains(&id);
         let was_in_sync = replica.is_created && !replica.is_filling;
-        if other_node(id).is_some() && (in_sync || was_in_sync) {
+        if state.node_of_replica(volume, id) != Some(node) && (in_sync || was_in_sync) {
             let recency = (in_sync, views::left_sync_at(state, volume, id));
             copies.push((recency, id, replica));
         }
@@ -299,6 +299,9 @@ mod tests {
 
         let found = stale_copy(&state, &last, NodeId(1), &DownNodes::from([NodeId(1)])).expect("n2 is up");
         assert_eq!(found, Some(ReplicaId(2)));
+        let mut with_shared_pool = state.clone();
+        with_shared_pool.pools.get_mut(&PoolId(2)).expect("it").node = None;
+        assert_eq!(stale_copy(&with_shared_pool, &last, NodeId(1), &DownNodes::new()), Ok(Some(ReplicaId(2))));
         let mut filling = last;
         filling.replicas.get_mut(&ReplicaId(2)).expect("it").is_filling = true;
         assert_eq!(stale_copy(&state, &filling, NodeId(1), &DownNodes::new()), Ok(None), "half of it");

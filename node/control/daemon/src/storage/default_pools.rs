@@ -92,6 +92,15 @@ mod tests {
     }
 
     #[test]
+    fn shared_pool_is_chosen_alone_and_not_for_its_size() {
+        let ceph = PoolView { place: "ceph".into(), free_bytes: Some(1 << 50), is_shared: true, ..pool("", "ceph") };
+        let beside_local = |ceph| choose_pools(&[ceph, pool("n1", "fast"), pool("n2", "fast")], "n1").unwrap();
+        assert_eq!(beside_local(ceph.clone()), ["n1:fast", "n2:fast"]);
+        assert_eq!(beside_local(PoolView { is_default: true, ..ceph.clone() }), ["ceph"]);
+        assert_eq!(choose_pools(&[ceph], "n1").unwrap(), ["ceph"]);
+    }
+
+    #[test]
     fn replicas_stay_in_one_tier_even_if_another_has_more_room() {
         let free = |node, name, bytes| PoolView { free_bytes: Some(bytes), ..pool(node, name) };
         let pools = [free("n1", "fast", 9), free("n1", "slow", 8), free("n2", "fast", 6), free("n2", "slow", 9)];

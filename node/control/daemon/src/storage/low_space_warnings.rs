@@ -36,7 +36,9 @@ pub(crate) fn failed_pool_problems(state: &ClusterState, reports: &[PoolUsage]) 
         }
 
         let place = state.pool_location(*pool);
-        let hint = if state.volumes_in(*pool).next().is_none() {
+        let hint = if state.is_shared_pool(*pool) {
+            "no host reaches it; see `ceph status`. Guests that use it pause, and resume when it works again".to_owned()
+        } else if state.volumes_in(*pool).next().is_none() {
             format!("repair its disk, or remove it: `pollux pool remove {place}`")
         } else {
             "check that host's disks and its kernel log; the pool is used again as soon as it works. If it hangs, \
@@ -96,7 +98,8 @@ fn pool_problem(state: &ClusterState, spaces: &SpaceByPool, pool: &Pool, short: 
         None => "add a pool with more space (`pollux pool add --help`) and migrate a volume there".to_owned(),
     };
     let then = if space.is_full() { ". Everything then resumes automatically" } else { "" };
-    let hint = format!("{delete}enlarge its file system, or {migrate}{then}");
+    let enlarge = if pool.is_shared() { "add OSDs or raise its quota" } else { "enlarge its file system" };
+    let hint = format!("{delete}{enlarge}, or {migrate}{then}");
 
     let code = if space.is_full() { ProblemCode::PoolFull } else { ProblemCode::PoolSpaceLow };
     Some(Problem::new(code, what, hint).pools([place]).vms(names))
@@ -130,9 +133,12 @@ fn suggest_migration(state: &ClusterState, spaces: &SpaceByPool, pool: &Pool, wi
 
     movable.into_iter().find_map(|(bytes, volume)| {
         let others = volume.replicas.values().filter(|replica| replica.pool != pool.id);
-        let taken: BTreeSet<NodeId> = others.filter_map(|replica| Some(state.pools.get(&replica.pool)?.node)).collect();
+        let taken: BTreeSet<NodeId> = others.filter_map(|replica| state.pools.get(&replica.pool)?.node).collect();
         let is_suitable = |(to, space): &(&PoolId, &PoolCapacity)| {
-            let is_allowed = state.pools.get(to).is_some_and(|to| to.id != pool.id && !taken.contains(&to.node));
+            let is_allowed = state
+                .pools
+                .get(to)
+                .is_some_and(|to| to.id != pool.id && to.node.is_some_and(|node| !taken.contains(&node)));
             // A pool with a tenth or less free would get this warning itself. One in memory loses its data at a reboot.
             let stays_below_warning = space.free.saturating_sub(bytes) > space.size / 10;
             is_allowed && !space.in_memory && stays_below_warning

@@ -6,7 +6,7 @@ use pollux_api::{ReplicaState, VolumeHealth, VolumeView};
 use pollux_pools::{NodeStorage, ReplicaComparisonSummary};
 use pollux_state::ClusterState;
 
-use super::{local_usage, local_volume_status, views};
+use super::{local_usage, local_volume_status, shared_usage, views};
 use crate::{
     cluster_handle::DownNodes,
     local_runtime::LocalRuntime,
@@ -31,7 +31,9 @@ pub(crate) async fn collect_metrics(local: &LocalRuntime, state: &ClusterState, 
     }
 
     sample.waiting_restores = local.volumes().map(NodeStorage::waiting_restores).unwrap_or_default();
-    for usage in local_usage(local).await {
+    // Zeros for a shared pool whose space is unknown would look like a full one.
+    let shared = shared_usage(local).into_iter().filter(|usage| !matches!(&usage.space, Ok(space) if space.size == 0));
+    for usage in local_usage(local).await.into_iter().chain(shared) {
         if let Some(pool) = state.pools.get(&usage.pool) {
             sample.pools.push(PoolMetricsSample { name: pool.name.clone(), space: usage.space.ok() });
         }

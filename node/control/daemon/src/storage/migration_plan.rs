@@ -237,6 +237,9 @@ fn choose_action(
         }
         return Ok(VolumeMigrationAction::AlreadyAtTarget(volume.replicas[&in_sync].pool));
     }
+    if let Some(shared) = state.shared_pool_of(volume) {
+        return Ok(VolumeMigrationAction::AlreadyAtTarget(shared));
+    }
     // A node gets no second replica of a volume, so the one that is there has to catch up.
     if let Some(behind) = replicas_on(to).next() {
         let behind = state.replica_location(volume, behind);
@@ -281,7 +284,7 @@ fn choose_pool(
     current: Option<&str>,
 ) -> Result<PoolId, TargetPoolError> {
     let node = state.name_of(to).unwrap_or("the target");
-    let pools: Vec<_> = state.pools.values().filter(|pool| pool.node == to).collect();
+    let pools: Vec<_> = state.pools.values().filter(|pool| pool.is_on(to)).collect();
     let called = |name: &str| pools.iter().find(|pool| pool.name == name).map(|pool| pool.id);
     let names = || pools.iter().map(|pool| pool.name.as_str()).collect::<Vec<_>>().join(", ");
     match (named, pools.as_slice()) {
@@ -310,7 +313,7 @@ mod tests {
     /// Three nodes with a pool `fast` each, and `n3:slow`.
     fn cluster() -> ClusterState {
         let mut state = three_nodes();
-        let slow = Pool { id: PoolId(4), node: N3, name: "slow".into(), path: "/srv/slow".into(), since: 0 };
+        let slow = Pool::local(PoolId(4), N3, "slow", "/srv/slow", 0);
         state.pools.insert(slow.id, slow);
         state
     }
@@ -355,7 +358,7 @@ mod tests {
         assert_blocked(&Volume { migration: Some(moving), ..volume(&[1, 2], &[1]) }, &auto, &["cancel it"]);
 
         let mut state = cluster();
-        state.pools.retain(|_, pool| pool.node != N3);
+        state.pools.retain(|_, pool| !pool.is_on(N3));
         let reason = choose_action(&state, &volume(&[1], &[1]), N1, N3, &auto).expect_err("no pool").what;
         assert!(reason.contains("pollux pool add n3:NAME"), "{reason}");
         let mut state = cluster();

@@ -12,10 +12,12 @@ mod low_space_warnings;
 mod metrics_collector;
 mod migration_plan;
 pub(crate) mod nvram;
+mod pool_paths;
 mod pool_removal;
 pub(crate) mod pools;
 mod problems;
 mod scrub_results;
+mod shared_pools;
 pub(crate) mod transfers;
 mod verify;
 pub(crate) mod views;
@@ -51,31 +53,40 @@ pub(crate) use live_status::local_volume_status;
 pub(crate) use low_space_warnings::{capacity_problems, failed_pool_problems, space_by_pool};
 pub(crate) use metrics_collector::collect_metrics;
 pub(crate) use migration_plan::{StorageMigrationOptions, plan, plan_for_secondary};
-pub(crate) use pools::{add_local_pool, local_usage, usage_on};
+pub(crate) use pool_paths::report_pool_paths;
+pub(crate) use pools::{add_local_pool, local_usage, shared_usage, usage_on};
 pub(crate) use problems::{PoolReports, volume_problem, volume_problems};
 pub(crate) use scrub_results::{LatestComparisons, scrub_problems};
+pub(crate) use shared_pools::{HostPoolKeys, SharedPoolReports, take_over_fence_test};
 pub(crate) use transfers::vm_creation_journal;
 pub(crate) use verify::start_local_verification;
 
 impl VolumeService {
     pub(crate) async fn pools(&self) -> Result<Vec<PoolView>, ApiError> {
         let state = self.cluster.applied();
-        let nodes: BTreeSet<NodeId> = state.pools.values().map(|pool| pool.node).collect();
+        let nodes: BTreeSet<NodeId> = state.pools.values().filter_map(|pool| pool.node).collect();
         let down = self.cluster.down_nodes().await;
         let queries = nodes.iter().map(|node| self.peers.query_unless_down(*node, &down, ask::Pools));
-        let replies = futures::future::join_all(queries).await;
+        let shared = SharedPoolReports::collect(&self.peers, &state, &down);
+        let (replies, shared) = tokio::join!(futures::future::join_all(queries), shared);
         let reports: BTreeMap<NodeId, _> = nodes.iter().copied().zip(replies).collect();
 
         let mut views = Vec::new();
         for pool in state.pools.values() {
-            let report = reports.get(&pool.node).and_then(Option::as_deref);
-            views.push(views::pool(&state, pool, report));
+            views.push(match pool.node {
+                Some(node) => views::local_pool(&state, pool, node, reports.get(&node).and_then(Option::as_deref)),
+                None => views::shared_pool(&state, pool, &shared),
+            });
         }
         views.sort_by(|left, right| left.place.cmp(&right.place));
         Ok(views)
     }
 
-    pub(crate) async fn add_pool(&self, request: AddPool) -> Result<PoolView, ApiError> {
+    pub(crate) async fn add_pool(self: &Arc<Self>, request: AddPool) -> Result<PoolView, ApiError> {
+        if request.ceph.is_some() || request.path.starts_with("rbd://") {
+            let name = request.name.clone();
+            return Box::pin(self.add_shared_pool(request)).await.map_err(|error| error.pool(name));
+        }
         let state = self.cluster.current_state().await;
         let node = match &request.node {
             Some(name) => find_node(&state, name)?.id,
@@ -199,8 +210,12 @@ impl VolumeService {
     async fn pool_view(&self, id: PoolId) -> Option<PoolView> {
         let state = self.cluster.applied();
         let pool = state.pools.get(&id)?;
-        let usage = self.peers.query(pool.node, ask::Pools).await;
-        Some(views::pool(&state, pool, usage.as_deref()))
+        let Some(node) = pool.node else {
+            let reports = SharedPoolReports::collect(&self.peers, &state, &self.cluster.down_nodes().await).await;
+            return Some(views::shared_pool(&state, pool, &reports));
+        };
+        let usage = self.peers.query(node, ask::Pools).await;
+        Some(views::local_pool(&state, pool, node, usage.as_deref()))
     }
 
     async fn volume_view(&self, state: &Arc<ClusterState>, volume: &Volume, down: &DownNodes) -> VolumeView {
@@ -277,14 +292,17 @@ pub(crate) fn find_replica(state: &ClusterState, volume: &Volume, place: &str) -
     })
 }
 
-/// Looks up a pool by `NODE:POOL`.
+/// Looks up a pool by `NODE:POOL`, or a shared one by its name.
 pub(crate) fn find_pool<'a>(state: &'a ClusterState, place: &str) -> Result<&'a Pool, ApiError> {
+    if let Some(shared) = state.shared_pools().find(|pool| pool.name == place) {
+        return Ok(shared);
+    }
     let Some((node, name)) = place.split_once(':') else {
         let hint = "write it as NODE:POOL; see `pollux pool list`";
         return Err(ApiError::invalid(format!("{place} is not the name of a pool")).hint(hint));
     };
     let node = find_node(state, node)?.id;
-    let found = state.pools.values().find(|pool| pool.node == node && pool.name == name);
+    let found = state.pools.values().find(|pool| pool.is_on(node) && pool.name == name);
     let places: Vec<String> = state.pools.keys().map(|pool| state.pool_location(*pool)).collect();
     found.ok_or_else(|| {
         not_found(ErrorCode::PoolNotFound, "pool", place, places.iter().map(String::as_str), "pollux pool list")

@@ -227,7 +227,7 @@ pub(crate) fn with_nvram(spec: &VmSpec, kinds: impl IntoIterator<Item = NvramKin
 /// whose host is down, would make the VM wait.
 fn colocated_pools(state: &ClusterState, volume: &Volume, down: &DownNodes) -> Vec<PoolId> {
     let pool_of = |id: &ReplicaId| volume.replicas.get(id).map(|replica| replica.pool);
-    let is_up = |pool: &PoolId| state.pools.get(pool).is_some_and(|pool| !down.contains(&pool.node));
+    let is_up = |pool: &PoolId| state.pools.get(pool).is_some_and(|pool| pool.is_up(down));
     let in_sync: Vec<PoolId> = volume.in_sync.iter().filter_map(pool_of).collect();
     let reachable: Vec<PoolId> = in_sync.iter().copied().filter(is_up).collect();
 

@@ -64,7 +64,7 @@ fn snapshot_replica_removals(state: &ClusterState, pool: PoolId, down: &DownNode
 
 fn has_other_sound_replica(state: &ClusterState, volume: &Volume, lost: ReplicaId, down: &DownNodes) -> bool {
     volume.replicas.iter().any(|(id, replica)| {
-        let is_up = state.node_of_replica(volume, *id).is_some_and(|node| !down.contains(&node));
+        let is_up = state.is_replica_up(volume, *id, down);
         *id != lost && volume.in_sync.contains(id) && replica.is_healthy() && is_up
     })
 }

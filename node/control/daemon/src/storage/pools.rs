@@ -41,7 +41,7 @@ pub(crate) async fn check_size(service: &VolumeService, pools: &[PoolId], size: 
     }
 
     let state = service.cluster.applied();
-    let nodes: BTreeSet<NodeId> = pools.iter().filter_map(|pool| Some(state.pools.get(pool)?.node)).collect();
+    let nodes: BTreeSet<NodeId> = pools.iter().filter_map(|pool| state.pools.get(pool)?.node).collect();
     let reports = usage_on(&service.peers, &nodes).await.into_iter().filter(|usage| pools.contains(&usage.pool));
     for PoolUsage { pool, space } in reports {
         if let Ok(space) = space
@@ -68,6 +68,11 @@ pub(crate) async fn usage_on(peers: &PeerClient, nodes: &BTreeSet<NodeId>) -> Ve
 pub(crate) async fn local_usage(local: &LocalRuntime) -> Vec<PoolUsage> {
     let Some(volumes) = local.volumes() else { return Vec::new() };
     volumes.usage().await
+}
+
+/// The shared pools as this host sees them.
+pub(crate) fn shared_usage(local: &LocalRuntime) -> Vec<PoolUsage> {
+    local.volumes().map(NodeStorage::shared_usage).unwrap_or_default()
 }
 
 /// Makes a directory of this node its pool `name`. A repeated request with the same `op` gets the same answer. Returns

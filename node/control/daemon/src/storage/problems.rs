@@ -167,8 +167,7 @@ fn fault(state: &ClusterState, volume: &Volume, id: ReplicaId, down: &DownNodes)
     if let Some(reason) = &replica.failure {
         return Some(ReplicaUnusableReason::Failed(state.resolve_ids(reason)));
     }
-    let node = state.node_of_replica(volume, id)?;
-    if down.contains(&node) {
+    if let Some(node) = state.node_of_replica(volume, id).filter(|node| down.contains(node)) {
         return Some(ReplicaUnusableReason::Down(state.name_of(node).unwrap_or_default().to_owned()));
     }
 

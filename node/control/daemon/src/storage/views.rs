@@ -9,31 +9,59 @@ use pollux_state::{
     ClusterState,
     event::ClusterEvent,
     frozen_reason_texts,
-    id::ReplicaId,
+    id::{NodeId, ReplicaId},
     operation::OperationKind,
     volume::{Pool, Replica, StorageMigrationStage, Volume},
 };
 
+use super::shared_pools::SharedPoolReports;
 use crate::{
     cluster_handle::DownNodes,
+    name_list_format::format_names,
     peers::rpc::{LiveReplicaStatus, LiveVolumeStatus},
 };
 
-/// Shows a pool. `report`: the report of its node; `None`: there is none.
-pub(super) fn pool(state: &ClusterState, pool: &Pool, report: Option<&[PoolUsage]>) -> PoolView {
-    let node = state.node_name(pool.node);
+/// Shows a pool of `node`. `report`: the report of that node; `None`: there is none.
+pub(super) fn local_pool(state: &ClusterState, pool: &Pool, node: NodeId, report: Option<&[PoolUsage]>) -> PoolView {
+    let rack = state.nodes.get(&node).and_then(|node| node.rack.clone());
+    let node = state.node_name(node);
+    let usage = report.and_then(|report| report.iter().find(|usage| usage.pool == pool.id));
+    let silence = if report.is_some() { "does not know the pool yet" } else { "does not respond" };
+    let view = pool_view(state, pool, usage, &format!("{node} {silence}"));
+    PoolView { node, rack, ..view }
+}
+
+/// Shows a shared pool.
+pub(super) fn shared_pool(state: &ClusterState, pool: &Pool, reports: &SharedPoolReports) -> PoolView {
+    let mut view = pool_view(state, pool, reports.best(pool.id), "no host has tried it yet");
+    let failing: Vec<_> = reports
+        .of(pool.id)
+        .filter_map(|(node, usage)| Some((state.node_name(node), usage.space.as_ref().err()?)))
+        .collect();
+    if view.state == PoolState::Ready
+        && let Some((_, why)) = failing.first()
+    {
+        let hosts = format_names("host", failing.iter().map(|(host, _)| host.as_str()));
+        view.why.get_or_insert_with(|| format!("{hosts} cannot use it: {why}"));
+    }
+    view
+}
+
+/// Without `usage`, its state is unknown.
+fn pool_view(state: &ClusterState, pool: &Pool, usage: Option<&PoolUsage>, why_unknown: &str) -> PoolView {
     let within = || state.volumes_in(pool.id);
-    let reported = report.map(|report| report.iter().find(|usage| usage.pool == pool.id).map(|usage| &usage.space));
-    let (status, why, space) = match reported {
-        None => (PoolState::Unknown, Some(format!("{node} does not respond")), None),
-        Some(None) => (PoolState::Unknown, Some(format!("{node} does not know the pool yet")), None),
-        Some(Some(Ok(space))) => (PoolState::Ready, pool_warning(space).map(str::to_owned), Some(space)),
-        Some(Some(Err(why))) => (PoolState::Failed, Some(why.to_string()), None),
+    let (status, why, space) = match usage.map(|usage| &usage.space) {
+        None => (PoolState::Unknown, Some(why_unknown.to_owned()), None),
+        Some(Ok(space)) => (PoolState::Ready, pool_warning(space).map(str::to_owned), Some(space)),
+        Some(Err(why)) => (PoolState::Failed, Some(why.to_string()), None),
     };
+    let supports_snapshots = space.map(|space| space.supports_snapshots);
+    // Ceph knows the space only while it has a manager.
+    let space = space.filter(|space| space.size > 0);
 
     PoolView {
         place: state.pool_location(pool.id),
-        node,
+        node: String::new(),
         name: pool.name.clone(),
         path: pool.path.clone(),
         state: status,
@@ -45,9 +73,10 @@ pub(super) fn pool(state: &ClusterState, pool: &Pool, report: Option<&[PoolUsage
         promised_bytes: within().map(|volume| volume.size).fold(0, u64::saturating_add),
         replicas: within().count() as u64,
         since: pool.since,
-        rack: state.nodes.get(&pool.node).and_then(|node| node.rack.clone()),
+        rack: None,
         is_default: state.settings.default_pool.as_ref() == Some(&pool.name),
-        supports_snapshots: space.map(|space| space.supports_snapshots),
+        supports_snapshots,
+        is_shared: pool.is_shared(),
     }
 }
 
@@ -162,6 +191,7 @@ fn replica_view(
         id: id.0,
         place: state.pool_location(replica.pool),
         node: name,
+        gateway: replica.gateway.map(|gateway| state.node_name(gateway.node)),
         state: status,
         in_sync,
         authority: volume.authoritative_replica == id,

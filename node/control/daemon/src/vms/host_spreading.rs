@@ -37,7 +37,9 @@ impl VmService {
             near.extend(volumes.flat_map(|volume| volume.replicas.values().map(|replica| replica.pool)));
         }
         let pools = state.pools.values().filter(|pool| near.is_empty() || near.contains(&pool.id));
-        let hosts = pools.map(|pool| pool.node).collect();
+        // A shared pool is as near to one host as to any other.
+        let hosts: Option<BTreeSet<_>> = pools.map(|pool| pool.node).collect();
+        let hosts = hosts.unwrap_or_else(|| state.hosts().map(|host| host.id).collect());
 
         // `build_spec` would refuse the buses of disks that do not exist yet, so they are left out.
         let spec = self.build_spec(state, CreateVm { buses: Vec::new(), ..vm.clone() })?;

@@ -312,7 +312,7 @@ fn drain_warnings(state: &ClusterState, node: &Node, pairs: Vec<(String, Vec<Vol
     let mut warnings = Vec::new();
     for volume in state.volumes.values() {
         let mut in_sync_on = volume.in_sync.iter().filter_map(|id| state.node_of_replica(volume, *id));
-        if in_sync_on.all(|host| host == node.id) {
+        if state.shared_pool_of(volume).is_none() && in_sync_on.all(|host| host == node.id) {
             warnings.push(format!(
                 "volume {} is in sync on {name} only: while {name} is away it cannot be used, unless it migrates \
                  with its VM",

@@ -90,8 +90,9 @@ impl LossDetector<'_> {
     /// boots late after a power cut overdue at once.
     fn fault(&self, volume: &Volume, id: ReplicaId) -> Option<(String, u64)> {
         let replica = volume.replicas.get(&id)?;
-        let node = self.state.node_of_replica(volume, id)?;
-        if let Some(ms) = self.seen.down_for_ms(node) {
+        if let Some(node) = self.state.node_of_replica(volume, id)
+            && let Some(ms) = self.seen.down_for_ms(node)
+        {
             return Some((format!("{} is down", self.state.node_name(node)), ms));
         }
 

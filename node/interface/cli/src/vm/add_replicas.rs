@@ -16,7 +16,7 @@ pub(super) async fn add_missing(client: &ApiClient, vm: &str) -> Result<(), CliE
     let mut plan = Vec::new();
     for volume in volumes.iter().filter(|volume| volume.vm.as_deref() == Some(vm)) {
         let nodes: BTreeSet<String> = volume.replicas.iter().map(|replica| replica.node.clone()).collect();
-        if nodes.len() >= 2 {
+        if nodes.len() >= 2 || volume.replicas.iter().any(|replica| replica.gateway.is_some()) {
             continue;
         }
         let place = choose_pool(volume, &pools, &plan).ok_or_else(|| no_space_error(volume))?;

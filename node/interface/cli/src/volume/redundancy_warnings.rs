@@ -9,6 +9,9 @@ use crate::output::note;
 
 type Nodes<'a> = BTreeSet<&'a str>;
 
+/// The node of a replica in a shared pool.
+const SHARED: &str = "";
+
 /// A change of one volume.
 #[derive(Clone, Copy)]
 pub(crate) enum VolumeReplicaChange<'a> {
@@ -67,7 +70,7 @@ async fn warning(
         VolumeReplicaChange::Attach(vm) => Some(vm),
         VolumeReplicaChange::Move(..) | VolumeReplicaChange::Remove(_) => volume.vm.as_deref(),
     };
-    let nodes_after = nodes_after_change(volume, change)?;
+    let nodes_after = nodes_after_change(volume, change);
     let first_node = nodes_after.first()?;
     let remedy = format!("`pollux volume replica add {name} NODE:POOL` adds a replica");
 
@@ -85,23 +88,27 @@ async fn warning(
         }
     }
 
-    if nodes_after.len() == 1 && nodes(volume, None).len() > 1 {
+    if !survives_any_host(&nodes_after) && survives_any_host(&nodes(volume, None)) {
         return Some(format!("volume {name} will be on {first_node} only, and is lost with that host; {remedy}"));
     }
     None
 }
 
-/// The nodes that will have a replica. `None` if the target of a move is not of the form `NODE:POOL`.
-fn nodes_after_change<'a>(volume: &'a VolumeView, change: VolumeReplicaChange<'a>) -> Option<Nodes<'a>> {
+fn survives_any_host(nodes: &Nodes<'_>) -> bool {
+    nodes.len() > 1 || nodes.contains(SHARED)
+}
+
+/// The nodes that will have a replica.
+fn nodes_after_change<'a>(volume: &'a VolumeView, change: VolumeReplicaChange<'a>) -> Nodes<'a> {
     match change {
         VolumeReplicaChange::Move(from, to) => {
-            let (target_node, _pool) = to.split_once(':')?;
+            let target_node = to.split_once(':').map_or(SHARED, |(node, _pool)| node);
             let mut after = nodes(volume, Some(from));
             after.insert(target_node);
-            Some(after)
+            after
         }
-        VolumeReplicaChange::Remove(from) => Some(nodes(volume, Some(from))),
-        VolumeReplicaChange::Attach(_) => Some(nodes(volume, None)),
+        VolumeReplicaChange::Remove(from) => nodes(volume, Some(from)),
+        VolumeReplicaChange::Attach(_) => nodes(volume, None),
     }
 }
 
@@ -117,10 +124,11 @@ fn unmet_need(protection: Protection, volumes: &[Nodes<'_>]) -> Option<&'static 
     match protection {
         Protection::None => None,
         Protection::Restart => {
-            volumes.iter().any(|nodes| nodes.len() < 2).then_some("a restart needs each volume on two nodes")
+            volumes.iter().any(|nodes| !survives_any_host(nodes)).then_some("a restart needs each volume on two nodes")
         }
         Protection::Lockstep => {
-            let common = volumes.iter().cloned().reduce(|all, next| &all & &next)?;
+            let mut common = volumes.iter().cloned().reduce(|all, next| &all & &next)?;
+            common.remove(SHARED);
             (common.len() < 2).then_some("lockstep needs two nodes that have all of its volumes")
         }
     }

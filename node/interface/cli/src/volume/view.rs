@@ -110,7 +110,10 @@ pub(super) fn volume_details(volume: &VolumeView, now: u64) -> String {
 fn replica_table(volume: &VolumeView) -> String {
     let rows = volume.replicas.iter().map(|replica| {
         [
-            replica.place.clone(),
+            match &replica.gateway {
+                Some(gateway) => format!("{} (gateway {gateway})", replica.place),
+                None => replica.place.clone(),
+            },
             state(replica).to_owned(),
             replica.lacks_bytes.map(bytes).unwrap_or_default(),
             if replica.authority { "yes" } else { "" }.to_owned(),

@@ -130,8 +130,8 @@ fn protections(overview: &ClusterOverview) -> FormInputKind {
         FormPreset::new(label, args, json!({ "vm": { "protection": kind } }))
     };
     let [lockstep, restart, none] = &PROTECTIONS;
-    let can_restart =
-        overview.cluster.nodes.len() >= 3 && overview.pools.iter().any(|pool| pool.node != overview.pools[0].node);
+    let outlasts_a_host = overview.pools.iter().any(|pool| pool.is_shared || pool.node != overview.pools[0].node);
+    let can_restart = overview.cluster.nodes.len() >= 3 && outlasts_a_host;
     // The first is preselected.
     let order = if can_restart { [restart, lockstep, none] } else { [none, restart, lockstep] };
     FormInputKind::Preset(order.map(preset).into())

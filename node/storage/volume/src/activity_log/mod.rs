@@ -1,8 +1,7 @@
 //! A replica's activity log: the extents in which it may differ, the data that others lack, and the highest generation
 //! that it has seen. All of it is on disk before anything relies on it.
 //!
-//! [`frames`] encodes it and [`ledger`] decides what to sync when; both are pure. [`mod@file`] is the file `log` next
-//! to the replica's data.
+//! [`frames`] encodes it and [`ledger`] decides what to sync when; both are pure. [`mod@file`] reads and writes it.
 
 mod extent_bitmap;
 pub(crate) mod file;

@@ -7,10 +7,11 @@
 
 use std::{
     ops::Range,
-    pin::Pin,
+    sync::Arc,
     task::{Context, Poll},
 };
 
+use futures::future::BoxFuture;
 use pollux_disk::{
     BlockBackend, DiskError, DiskOp, DiskOpCompletion, DiskOpOutput, DiskOpTag as DiskTag, ReadSegment,
     TRANSFER_BYTES_MAX,
@@ -21,16 +22,17 @@ use pollux_mirror::{
 };
 use pollux_wire::id::Generation;
 use slab::Slab;
-use tokio::task::JoinHandle;
+use tokio_util::task::TaskTracker;
 
 use super::shared_state::SharedReplicaState;
 use crate::{
     activity_log::{
-        file::{ActivityLogFile, ActivityLogJobResult},
+        file,
         ledger::{ActivityLog, ActivityLogJobStatus},
     },
     range_digest,
     replica_client::{ReplicaReply, ReplicaRequest},
+    replica_storage::{ReplicaSidecars, SidecarError},
 };
 
 /// An open replica with its activity log and its requests in flight.
@@ -38,11 +40,11 @@ pub(crate) struct LocalReplicaIoHandler {
     replica: Box<dyn BlockBackend>,
     size: u64,
     activity: ActivityLog,
-    log: ActivityLogFile,
+    sidecars: Arc<dyn ReplicaSidecars>,
     /// The part that outlives the sessions with it.
     shared: SharedReplicaState,
     /// The log's job in progress.
-    job: Option<JoinHandle<ActivityLogJobResult>>,
+    job: Option<BoxFuture<'static, Result<(), SidecarError>>>,
     pending: Slab<ReplicaServerPendingOp>,
     completions: Vec<DiskOpCompletion>,
     /// The reason why all requests are refused.
@@ -78,14 +80,14 @@ impl LocalReplicaIoHandler {
     pub(crate) fn new(
         replica: Box<dyn BlockBackend>,
         activity: ActivityLog,
-        log: ActivityLogFile,
+        sidecars: Arc<dyn ReplicaSidecars>,
         shared: SharedReplicaState,
     ) -> Self {
         Self {
             size: replica.size(),
             replica,
             activity,
-            log,
+            sidecars,
             shared,
             job: None,
             pending: Slab::new(),
@@ -94,8 +96,8 @@ impl LocalReplicaIoHandler {
         }
     }
 
-    pub(crate) fn sidecars(&self) -> pollux_disk::LockedReplicaDirectory {
-        self.log.sidecars.clone()
+    pub(crate) fn sidecars(&self) -> Arc<dyn ReplicaSidecars> {
+        Arc::clone(&self.sidecars)
     }
 
     pub(crate) fn size(&self) -> u64 {
@@ -422,13 +424,10 @@ impl LocalReplicaIoHandler {
         Ok(true)
     }
 
-    /// Starts the log's next job on a blocking thread, if it has one.
+    /// Starts the log's next job, if it has one.
     fn start_log_job(&mut self, done: &mut Vec<ReplicaReply>) {
         match self.activity.next_job() {
-            Ok(Some(job)) => {
-                let log = self.log.clone();
-                self.job = Some(tokio::task::spawn_blocking(move || log.run_job(&job)));
-            }
+            Ok(Some(job)) => self.job = Some(Box::pin(file::run_job(self.sidecars(), job))),
             Ok(None) => {}
             Err(error) => self.fail(format!("its dirty bitmaps cannot be written to its log: {error}"), done),
         }
@@ -441,41 +440,29 @@ impl LocalReplicaIoHandler {
         }
 
         let Some(job) = &mut self.job else { return false };
-        let Poll::Ready(result) = Pin::new(job).poll(cx) else { return false };
+        let Poll::Ready(result) = job.as_mut().poll(cx) else { return false };
         self.job = None;
-        match result {
-            Ok(ActivityLogJobResult { status, error, file }) => {
-                self.log = file;
-                self.on_log_done(status, error, done);
-            }
-            // The job did not run, or its effect is unknown, because the runtime ends or the job panicked. The log
-            // itself may be sound.
-            Err(error) => {
-                let reason = format!("it is unknown whether its log was written: {error}");
-                self.failed = Some(reason.clone());
-                self.resume_waiters(ActivityLogJobStatus::Failed, Some(&ReplicaOpError::Io(reason)), done);
-            }
-        }
+        self.on_log_done(result, done);
         true
     }
 
-    fn on_log_done(
-        &mut self,
-        status: ActivityLogJobStatus,
-        error: Option<std::io::Error>,
-        done: &mut Vec<ReplicaReply>,
-    ) {
-        let failure = match status {
-            ActivityLogJobStatus::Done => None,
-            ActivityLogJobStatus::Full => {
+    fn on_log_done(&mut self, result: Result<(), SidecarError>, done: &mut Vec<ReplicaReply>) {
+        let (status, failure) = match result {
+            Ok(()) => (ActivityLogJobStatus::Done, None),
+            Err(SidecarError::Full(_)) => {
                 self.shared.space_backoff.start();
-                Some(ReplicaOpError::NoSpace)
+                (ActivityLogJobStatus::Full, Some(ReplicaOpError::NoSpace))
             }
-            ActivityLogJobStatus::Failed => {
-                let cause = error.map(|error| format!(": {error}")).unwrap_or_default();
-                let reason = format!("writing its log failed{cause}");
+            Err(SidecarError::Failed(error)) => {
+                let reason = format!("writing its log failed: {error}");
                 self.mark_failed(&reason);
-                Some(ReplicaOpError::Io(reason))
+                (ActivityLogJobStatus::Failed, Some(ReplicaOpError::Io(reason)))
+            }
+            // Only this server is of no more use. The log itself may be sound.
+            Err(SidecarError::Interrupted(error)) => {
+                let reason = format!("it is unknown whether its log was written: {error}");
+                self.failed = Some(reason.clone());
+                (ActivityLogJobStatus::Failed, Some(ReplicaOpError::Io(reason)))
             }
         };
         self.resume_waiters(status, failure.as_ref(), done);
@@ -519,13 +506,13 @@ impl LocalReplicaIoHandler {
     }
 
     fn mark_failed(&mut self, why: &str) {
-        tracing::error!(log = ?self.log, why, "the replica has failed");
+        tracing::error!(sidecars = ?self.sidecars, why, "the replica has failed");
         self.failed = Some(format!("the replica has failed: {why}; delete it, and copy another replica"));
-        let log = self.log.clone();
+        let sidecars = self.sidecars();
         let why = why.to_owned();
-        // The owner of the log owns the replica: it is not opened again before the failure is recorded.
-        tokio::task::spawn_blocking(move || {
-            if let Err(error) = log.sidecars.mark_failed(&why) {
+        // The sidecars keep the replica locked: it is not opened again before the failure is recorded.
+        TaskTracker::new().spawn(async move {
+            if let Err(error) = sidecars.mark_failed(why).await {
                 tracing::error!(%error, "cannot record the failure; it is remembered only until the replica is closed");
             }
         });
@@ -535,7 +522,7 @@ impl LocalReplicaIoHandler {
 impl std::fmt::Debug for LocalReplicaIoHandler {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ReplicaServer")
-            .field("log", &self.log)
+            .field("sidecars", &self.sidecars)
             .field("open", &self.pending.len())
             .finish_non_exhaustive()
     }

@@ -24,7 +24,8 @@ use crate::{
     local::LocalReplica,
     registry::ReplicaRegistry,
     replica_client::{ReplicaClient, ReplicaReply, ReplicaRequest, ReplicaSessionLost},
-    session_claim::{OpenedReplicaSession, ReplicaClaim, ReplicaSessionAuthorizer},
+    replica_storage::ReplicaSessionAuthorizer,
+    session_claim::{OpenedReplicaSession, ReplicaClaim},
     session_refusal::SessionRefusal,
 };
 
@@ -144,7 +145,7 @@ async fn open(
 ) -> Result<OpenedReplicaSession<LocalReplica>, SessionRefusal> {
     let location =
         authorizer.admit(peer.node, claim).await.map_err(|why| SessionRefusal::NotAdmitted { why: why.to_string() })?;
-    registry.open(claim, &location).await
+    registry.open(claim, &*location).await
 }
 
 async fn send_response(send: &mut SendStream, response: &ReplicaOpenResponse) -> Result<(), PeerLinkStreamError> {

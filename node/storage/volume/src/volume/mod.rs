@@ -13,6 +13,7 @@
 
 mod barrier;
 mod compare;
+mod gateway_change;
 mod handle;
 mod latency_split;
 mod point_in_time;
@@ -91,6 +92,8 @@ pub struct Volume {
     last_barrier: u64,
 
     pending: BTreeMap<GuestIoId, PendingGuestIo>,
+    /// Requests that have failed during a change of gateway.
+    to_repeat: Vec<PendingGuestIo>,
     /// Flushes that its owner asked for.
     flushes: BTreeMap<GuestIoId, oneshot::Sender<bool>>,
     last_request: u64,
@@ -286,10 +289,14 @@ impl Volume {
             return;
         }
 
-        let Some(PendingGuestIo { requester, operation, read, since, steers_copying }) = self.pending.remove(&request)
-        else {
-            return;
-        };
+        let Some(pending) = self.pending.remove(&request) else { return };
+        if let Err(failure) = &answer
+            && self.may_repeat(&pending, failure)
+        {
+            return self.to_repeat.push(pending);
+        }
+
+        let PendingGuestIo { requester, operation, read, since, steers_copying } = pending;
         let latency = since.elapsed();
         if steers_copying {
             self.throttle.record_latency(latency);
@@ -462,6 +469,7 @@ impl Volume {
         self.apply(MirrorInput::Tick);
         self.offer_credit(credit);
         self.peers.tick(&self.mirror, now);
+        self.repeat_requests();
         self.try_seal();
         self.publish();
         self.schedule_tick();
@@ -501,7 +509,8 @@ impl Volume {
         }
         // Resync and comparison get credit per tick, in many small amounts rather than a few large ones.
         let needs_credit = self.comparison.is_some() || self.peers.any_out_of_sync(&self.mirror);
-        let is_busy = !self.pending.is_empty() || needs_credit || self.resize.is_some();
+        let has_requests = !self.pending.is_empty() || !self.to_repeat.is_empty();
+        let is_busy = has_requests || needs_credit || self.resize.is_some();
         let interval = Duration::from_millis(if is_busy { TICK_MS } else { IDLE_TICK_MS });
         self.tick.as_mut().reset(Instant::now() + interval);
     }

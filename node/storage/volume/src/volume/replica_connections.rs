@@ -183,6 +183,14 @@ impl ReplicaConnections {
         self.all.get(&replica).is_some_and(|peer| peer.client.is_some() || peer.reachable)
     }
 
+    pub(super) fn has_healthy_shared_replica(&self, mirror: &Mirror) -> bool {
+        self.all.keys().any(|id| mirror.is_healthy(*id) && self.connector.is_shared(*id))
+    }
+
+    pub(super) fn has_healthy_session(&self, mirror: &Mirror) -> bool {
+        self.all.iter().any(|(id, peer)| mirror.is_healthy(*id) && peer.client.is_some())
+    }
+
     pub(super) fn any_out_of_sync(&self, mirror: &Mirror) -> bool {
         self.all.keys().any(|id| !mirror.is_healthy(*id))
     }

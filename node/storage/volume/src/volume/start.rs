@@ -86,6 +86,11 @@ pub trait ReplicaConnector: Send + Sync + 'static {
     /// Opens a session with a replica. Has a time limit of its own.
     fn open(&self, replica: ReplicaId) -> BoxFuture<'static, Result<ConnectedReplica, BoxError>>;
 
+    /// True if a replica is in a shared pool, so that its sessions end whenever its gateway changes.
+    fn is_shared(&self, _replica: ReplicaId) -> bool {
+        false
+    }
+
     /// Proposes a change of the set until the log answers. The set shows the result.
     fn propose_change(&self, change: InSyncSetChange) -> BoxFuture<'static, ()>;
 
@@ -232,6 +237,7 @@ impl Volume {
             barrier: None,
             last_barrier: 0,
             pending: BTreeMap::new(),
+            to_repeat: Vec::new(),
             flushes: BTreeMap::new(),
             last_request: 0,
             reads: BTreeMap::new(),

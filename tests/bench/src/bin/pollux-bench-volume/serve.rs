@@ -319,8 +319,8 @@ struct BenchReplicaService {
 /// Admits any cluster member; the replica's log still fences.
 #[async_trait]
 impl ReplicaSessionAuthorizer for BenchReplicaService {
-    async fn admit(&self, _: NodeId, _: &ReplicaClaim) -> Result<LocalReplicaOpenParams, BoxError> {
-        Ok(self.hosted.clone().ok_or("this node hosts no replica")?)
+    async fn admit(&self, _: NodeId, _: &ReplicaClaim) -> Result<Box<dyn pollux_volume::ReplicaStorage>, BoxError> {
+        Ok(Box::new(self.hosted.clone().ok_or("this node hosts no replica")?))
     }
 }
 

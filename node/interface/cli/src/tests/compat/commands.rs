@@ -100,6 +100,7 @@ pub(super) const PRINTED: &[(&str, &str)] = &[
     ("pool add", "pool"),
     ("pool list", "list of pool"),
     ("pool remove", "pool"),
+    ("pool set", "pool"),
     ("snapshot clone", "cloned"),
     ("vm clone", "transfer"),
     ("snapshot create", "snapshot"),

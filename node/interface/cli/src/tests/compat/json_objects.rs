@@ -73,6 +73,7 @@ pub(super) fn all_inputs() -> Vec<CompatTestInputObject> {
         input::<AbortChaosRequest>("abort-faults"),
         input::<AcceptStaleReplicaRequest>("accept-replica"),
         input::<AddPool>("add-pool"),
+        input::<pollux_api::CephLogin>("ceph-login"),
         input::<AddReplica>("add-replica"),
         input::<SetQuota>("set-quota"),
         input::<AddUser>("add-user"),

@@ -1,0 +1,197 @@
+//! Adds shared pools, and chooses the gateways of their replicas.
+//!
+//! A gateway follows the volume's writer, in the entry that changes the writer. That needs no lease and no wait,
+//! because the storage fences the previous gateway (safety rule 39).
+
+use alloc::{collections::BTreeSet, format, vec::Vec};
+
+use super::{ApplyResult, EventSubject, LogEntryApplier, changes::Baseline};
+use crate::{
+    ClusterState,
+    backup_ids::SecretsId,
+    command::{ApplyOutcome, Refusal},
+    id::{Generation, NodeId, PoolId, ReplicaId, VolumeId},
+    limits::{CEPH_MONITORS_MAX, CEPH_NAME_MAX, POOLS_MAX, SHARED_POOLS_MAX},
+    shared_pool::{CephPool, Gateway},
+    validation::check_name,
+    vm::{VmOwnershipPhase, VmStopCause},
+    volume::{Pool, Volume},
+};
+
+impl LogEntryApplier<'_> {
+    /// Adds a pool on Ceph, whose fence the proposer has tested.
+    pub(super) fn add_ceph_pool(&mut self, name: &str, ceph: &CephPool) -> ApplyResult {
+        check_name("pool", name)?;
+        check_ceph_pool(ceph)?;
+        // A name without a node selects among the nodes' pools, too, so it must not mean both.
+        if let Some(same) = self.state.pools.values().find(|pool| pool.name == name) {
+            return Err(Refusal::NameTaken(self.state.pool_location(same.id)));
+        }
+        let url = ceph.url();
+        let has_same_monitors = |pool: &Pool| pool.ceph.as_ref().is_some_and(|other| other.monitors == ceph.monitors);
+        if let Some(same) = self.state.shared_pools().find(|pool| pool.path == url && has_same_monitors(pool)) {
+            return Err(Refusal::invalid("path", format!("{url} is pool {} already; use that", same.name)));
+        }
+        if self.state.pools.len() >= POOLS_MAX {
+            return Err(Refusal::limit_reached("pools", POOLS_MAX));
+        }
+        if self.state.shared_pools().count() >= SHARED_POOLS_MAX {
+            return Err(Refusal::limit_reached("shared pools", SHARED_POOLS_MAX));
+        }
+
+        let id = self.state.last_pool_id.next();
+        self.state.last_pool_id = id;
+        self.state.pools.insert(id, Pool::on_ceph(id, name, ceph, self.proposal.at));
+        self.record_event(EventSubject::default(), format!("shared pool {name} was added: {url}"));
+        Ok(ApplyOutcome::PoolAdded(id))
+    }
+
+    /// Images that are open keep their connections.
+    pub(super) fn set_ceph_login(&mut self, id: PoolId, monitors: &str, user: &str, key: SecretsId) -> ApplyResult {
+        let (pool, before) = self.shared_pool(id)?;
+        let ceph = CephPool { monitors: monitors.into(), user: user.into(), key, ..before.clone() };
+        check_ceph_pool(&ceph)?;
+
+        let pool = Pool { ceph: Some(ceph.into()), ..pool.clone() };
+        let text = format!("the hosts now connect to pool {} as client.{user}", pool.name);
+        self.state.pools.insert(id, pool);
+        self.record_event(EventSubject::default(), text);
+        Ok(ApplyOutcome::Done)
+    }
+
+    fn shared_pool(&self, id: PoolId) -> Result<(&Pool, &CephPool), Refusal> {
+        let pool = self.pool(id)?;
+        let is_local = || Refusal::invalid("pool", format!("{} is not shared", self.state.pool_location(id)));
+        Ok((pool, pool.ceph.as_deref().ok_or_else(is_local)?))
+    }
+
+    /// The proposer has lost its path to a shared pool, or has it again. The gateways follow.
+    pub(super) fn record_pool_path(&mut self, id: PoolId, is_lost: bool) -> ApplyResult {
+        let by = self.proposal.proposer;
+        let host = self.host(by)?.name.clone();
+        let (pool, _) = self.shared_pool(id)?;
+        if pool.unreachable_from.contains(&by) == is_lost {
+            return Ok(ApplyOutcome::Done);
+        }
+
+        let mut pool = pool.clone();
+        pool.unreachable_from.retain(|node| *node != by && self.state.nodes.contains_key(node));
+        let text = if is_lost {
+            pool.unreachable_from.insert(by);
+            format!("{host} cannot reach pool {}, and uses it through other hosts", pool.name)
+        } else {
+            format!("{host} reaches pool {} again", pool.name)
+        };
+        self.state.pools.insert(id, pool);
+        self.record_event(EventSubject::node(by), text);
+        Ok(ApplyOutcome::Done)
+    }
+
+    /// Gives every shared replica the gateway that it should have now. Only those that changed after `last` can lack it.
+    pub(super) fn assign_gateways(&mut self, last: &Baseline) {
+        let state = &*self.state;
+        let mut changes = Vec::new();
+        for volume in state.gateway_candidates(last).iter().filter_map(|id| state.volumes.get(id)) {
+            for (id, replica) in &volume.replicas {
+                let Some(pool) = state.pools.get(&replica.pool).filter(|pool| pool.is_shared()) else { continue };
+                let next = state.next_gateway(volume, pool, replica.gateway, self.proposal.proposer);
+                changes.extend(next.map(|next| (volume.id, *id, next)));
+            }
+        }
+        for (volume, replica, gateway) in changes {
+            self.set_gateway(volume, replica, gateway);
+        }
+    }
+
+    fn set_gateway(&mut self, volume: VolumeId, replica: ReplicaId, gateway: Gateway) {
+        if let Some(replica) = self.state.volumes.get_mut(&volume).and_then(|volume| volume.replicas.get_mut(&replica))
+        {
+            replica.gateway = Some(gateway);
+        }
+    }
+}
+
+impl ClusterState {
+    /// True if a node may work in a shared pool for others, as by being the gateway of volumes that it does not write.
+    #[must_use]
+    pub fn can_stand_in(&self, node: NodeId, pool: &Pool) -> bool {
+        let is_in_service = self.nodes.get(&node).is_some_and(|node| !node.witness && node.drain.is_none());
+        is_in_service && self.is_working_in(node, pool) && !self.shutdowns.exiting.contains(&node)
+    }
+
+    /// The node of the volume's writer, unless its daemon has restarted since.
+    #[must_use]
+    pub fn live_writer(&self, volume: &Volume) -> Option<NodeId> {
+        self.writer(volume).filter(|writer| self.is_current_incarnation(*writer)).map(|writer| writer.node)
+    }
+
+    /// True if a node's daemon runs and reaches the pool, as far as the log knows.
+    fn is_working_in(&self, node: NodeId, pool: &Pool) -> bool {
+        let has_started = self.nodes.get(&node).is_some_and(|node| node.incarnation.0 > 0);
+        has_started && !self.recorded_availability.down.contains(&node) && !pool.unreachable_from.contains(&node)
+    }
+
+    /// The volumes for which anything that decides a gateway may have changed.
+    fn gateway_candidates(&self, last: &Baseline) -> BTreeSet<VolumeId> {
+        if self.hosts_changed_since(last) || self.availability_changed_since(last) {
+            return self.shared_pools().flat_map(|pool| self.volumes_in(pool.id)).map(|volume| volume.id).collect();
+        }
+        let mut volumes: BTreeSet<VolumeId> = self.volumes_changed_since(last).map(|(id, _)| id).collect();
+        for vm in self.vms_changed_since(last).iter().filter_map(|id| self.vms.get(id)) {
+            volumes.extend(vm.spec.disks.iter().map(|disk| disk.volume));
+        }
+        volumes
+    }
+
+    /// The gateway that has to replace `present`, if any. A new replica without a writer goes to `creator`.
+    fn next_gateway(&self, volume: &Volume, pool: &Pool, present: Option<Gateway>, creator: NodeId) -> Option<Gateway> {
+        let vm = volume.attached_vm.and_then(|vm| self.vms.get(&vm));
+        let is_switching_over = vm.is_some_and(|vm| matches!(vm.phase, VmOwnershipPhase::SwitchedOver { .. }));
+        let is_restarting =
+            vm.is_some_and(|vm| matches!(vm.phase, VmOwnershipPhase::Stopped { cause: VmStopCause::HostLost(_) }));
+        let present_node = present.map(|present| present.node);
+        let working = present_node.filter(|node| self.is_working_in(*node, pool));
+        let writer = self.live_writer(volume);
+        let can_stand_in = |node: &NodeId| self.can_stand_in(*node, pool);
+
+        // The first of these that exists is chosen.
+        let candidates = [
+            // The guest is paused, and may still return to the source. A takeover would lengthen that pause.
+            working.filter(|_| is_switching_over),
+            writer.filter(|writer| !pool.unreachable_from.contains(writer)),
+            // The failed host may not have been recorded as down yet.
+            vm.map(|vm| vm.home).filter(|home| is_restarting && can_stand_in(home)),
+            Some(present_node.unwrap_or(creator)).filter(can_stand_in),
+        ];
+        let node = candidates.into_iter().flatten().next().or_else(|| self.any_stand_in(volume, pool));
+        let node = node.or(writer).or(present_node).unwrap_or(creator);
+
+        let generation = present.map_or(Generation(1), |present| present.generation.next());
+        let next = Gateway { node, generation, expects_release: working.is_some() && !is_restarting };
+        (present_node != Some(node)).then_some(next)
+    }
+
+    /// The volumes of a full host are spread over all others.
+    fn any_stand_in(&self, volume: &Volume, pool: &Pool) -> Option<NodeId> {
+        let hosts: Vec<NodeId> =
+            self.hosts().map(|host| host.id).filter(|host| self.can_stand_in(*host, pool)).collect();
+        let index = volume.id.0.checked_rem(hosts.len() as u64)?;
+        hosts.get(usize::try_from(index).ok()?).copied()
+    }
+}
+
+fn check_ceph_pool(ceph: &CephPool) -> Result<(), Refusal> {
+    let texts = [
+        ("monitors", &ceph.monitors, 1..=CEPH_MONITORS_MAX),
+        ("Ceph pool", &ceph.pool, 1..=CEPH_NAME_MAX),
+        ("namespace", &ceph.namespace, 0..=CEPH_NAME_MAX),
+        ("Ceph user", &ceph.user, 1..=CEPH_NAME_MAX),
+    ];
+    for (what, text, length) in texts {
+        if !length.contains(&text.len()) || text.chars().any(char::is_control) {
+            let why = format!("give {} to {} bytes, without control characters", length.start(), length.end());
+            return Err(Refusal::invalid(what, why));
+        }
+    }
+    Ok(())
+}

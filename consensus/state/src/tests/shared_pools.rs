@@ -1,0 +1,117 @@
+//! Shared pools, and the choice of gateways.
+
+use super::{ha_restart::restart, *};
+use crate::{outage_event_dedup::NodeOrQuorumChange, shared_pool::Gateway};
+
+const CEPH: PoolId = PoolId(1);
+
+/// n3 has created `data` in the shared pool, and `web` runs with it on n1, at generation 1.
+fn web_on_ceph() -> ClusterStateFixture {
+    let mut cluster = ClusterStateFixture::with_web();
+    cluster.restart_all_at(LEVEL);
+    cluster.accept(N2, add_ceph_pool("ceph"));
+    cluster.accept(N3, create_volume("data", &[CEPH]));
+    assert_eq!(gateway(&cluster).node, N3);
+    cluster.refuse(N1, replica_created(R1));
+    cluster.accept(N3, replica_created(R1));
+
+    cluster.accept(N1, set_desired(STOP));
+    cluster.accept(N1, attach(0));
+    cluster.accept(N1, set_desired(DesiredVmState::Running));
+    cluster.accept(N1, claim(0, SECOND_RUN));
+    cluster
+}
+
+fn gateway(cluster: &ClusterStateFixture) -> Gateway {
+    cluster.data().replicas[&R1].gateway.expect("it is shared")
+}
+
+fn node_and_generation(cluster: &ClusterStateFixture) -> (NodeId, u64) {
+    (gateway(cluster).node, gateway(cluster).generation.0)
+}
+
+fn path(is_lost: bool) -> Command {
+    Command::ReportPoolPath { pool: CEPH, is_lost }
+}
+
+fn down(node: NodeId) -> Command {
+    Command::RecordAvailability { what: NodeOrQuorumChange::Down(node) }
+}
+
+#[test]
+fn name_of_a_shared_pool_is_unique_in_the_cluster() {
+    let mut cluster = ClusterStateFixture::three_nodes();
+    cluster.refuse(N1, add_ceph_pool("ceph"));
+    cluster.restart_all_at(LEVEL);
+    cluster.accept(N1, add_pool("fast"));
+    assert_eq!(cluster.refuse(N2, add_ceph_pool("fast")), Refusal::NameTaken("n1:fast".into()));
+    cluster.accept(N2, add_ceph_pool("ceph"));
+    assert_eq!(cluster.refuse(N3, add_pool("ceph")), Refusal::NameTaken("ceph".into()));
+    cluster.refuse_with(N2, add_ceph_pool("twin"), "is pool ceph already");
+    cluster.refuse_with(N3, Command::AdoptPool { pool: PoolId(2), path: "/srv".into() }, "belongs to no node");
+}
+
+#[test]
+fn source_stays_the_gateway_until_the_guest_runs_on_the_target() {
+    let mut cluster = web_on_ceph();
+    assert_eq!(node_and_generation(&cluster), (N1, 2));
+    let op = cluster.begin(N3, begin_migration(1, N2));
+    cluster.accept(N2, switchover(op, 1, SECOND_RUN));
+    assert_eq!(node_and_generation(&cluster), (N1, 2));
+    cluster.accept(N2, arrived(op, 2));
+    assert_eq!(node_and_generation(&cluster), (N2, 3));
+    assert!(gateway(&cluster).expects_release);
+}
+
+#[test]
+fn restart_moves_the_gateway_and_does_not_wait_for_the_failed_host() {
+    let mut cluster = web_on_ceph();
+    cluster.accept(N3, protect(Protection::Restart));
+    cluster.accept(N1, leased(1, SECOND_RUN));
+    assert!(cluster.state.restart_blocker(cluster.web()).is_none());
+
+    cluster.accept(N2, restart(1, N2));
+    assert_eq!(node_and_generation(&cluster), (N2, 3));
+    assert!(!gateway(&cluster).expects_release);
+    assert_eq!(cluster.data().in_sync, [R1].into());
+    cluster.accept(N2, claim(2, SECOND_RUN));
+    assert_eq!(node_and_generation(&cluster), (N2, 3));
+}
+
+#[test]
+fn host_that_is_only_cut_off_from_the_cluster_stays_the_gateway_of_its_guest() {
+    let mut cluster = web_on_ceph();
+    cluster.accept(N2, down(N1));
+    assert_eq!(node_and_generation(&cluster), (N1, 2));
+}
+
+#[test]
+fn host_without_a_path_gets_a_stand_in() {
+    let mut cluster = web_on_ceph();
+    cluster.accept(N1, path(true));
+    assert_eq!(cluster.last_event(), "n1 cannot reach pool ceph, and uses it through other hosts");
+    assert_eq!(node_and_generation(&cluster), (N3, 3));
+    assert!(!gateway(&cluster).expects_release);
+
+    cluster.accept(N1, release(1, SECOND_RUN, VmStopCause::StartFailed("no disk".into())));
+    cluster.accept(N1, claim(2, SECOND_RUN));
+    assert_eq!(node_and_generation(&cluster), (N3, 3), "the next start needs it just as much");
+
+    cluster.accept(N2, down(N3));
+    assert_eq!(node_and_generation(&cluster), (N2, 4));
+    cluster.accept(N1, path(false));
+    assert_eq!(node_and_generation(&cluster), (N1, 5));
+    assert!(gateway(&cluster).expects_release);
+}
+
+#[test]
+fn replica_that_is_yet_to_be_created_leaves_a_failed_gateway() {
+    let mut cluster = ClusterStateFixture::three_nodes();
+    cluster.restart_all_at(LEVEL);
+    cluster.accept(N2, add_ceph_pool("ceph"));
+    cluster.accept(N3, create_volume("data", &[CEPH]));
+    cluster.accept(N2, down(N3));
+    assert_eq!(node_and_generation(&cluster), (N2, 2));
+    cluster.refuse(N3, replica_created(R1));
+    cluster.accept(N2, replica_created(R1));
+}

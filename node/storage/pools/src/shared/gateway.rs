@@ -1,0 +1,281 @@
+//! Creates and serves the shared replicas of which the log makes this node the gateway (safety rule 39).
+//!
+//! ```text
+//!   the replica is new, has failed, or has a writer --> take it over --> serve it --> release it
+//!                                                           ^               |
+//!                                                           '-- worker lost-'
+//! ```
+
+use std::{collections::HashMap, time::Duration};
+
+use parking_lot::Mutex;
+use pollux_gateway::GatewayClaim;
+use pollux_rbd::{RbdControl, RbdError, Sidecar};
+use pollux_state::{
+    ClusterState, Command, VolumeCommand,
+    id::{ReplicaId, VolumeId},
+    shared_pool::{CephPool, Gateway},
+    volume::Volume,
+};
+use pollux_volume::ReplicaStorage;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
+
+use super::{
+    ceph_client::{SharedPoolError, image_name, wait_for_release},
+    open_image::OpenImage,
+};
+use crate::NodeStorage;
+
+/// The longest wait of a session for its image: less than the writer waits for the session.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(4);
+/// The time for requests in flight, or a takeover, to finish once the duty is over. The worker is killed then.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The delay after a failure. It doubles with each that follows, since each takeover may add to Ceph's blocklist.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
+
+/// `None`: the image is being opened.
+type ImageStatus = Option<Result<OpenImage, SharedPoolError>>;
+
+/// The replicas for which a task runs.
+#[derive(Debug, Default)]
+pub(crate) struct Gateways {
+    by_replica: Mutex<HashMap<ReplicaId, watch::Receiver<ImageStatus>>>,
+}
+
+/// A replica that this node has to open, as the log has it.
+#[derive(Debug, Clone)]
+struct Duty {
+    volume: VolumeId,
+    replica: ReplicaId,
+    gateway: Gateway,
+    ceph: CephPool,
+    size: u64,
+    is_created: bool,
+    failure: Option<String>,
+}
+
+impl NodeStorage {
+    /// Starts the tasks that a volume's shared replicas need on this node.
+    pub(crate) fn start_gateways(&self, state: &ClusterState, volume: &Volume) {
+        for replica in volume.replicas.keys().filter(|replica| self.duty(state, **replica).is_some()) {
+            self.start_gateway(volume.id, *replica);
+        }
+    }
+
+    /// The storage of a shared replica, once this node has taken it over as `gateway`.
+    pub(crate) async fn shared_storage(
+        &self,
+        claim: &pollux_volume::ReplicaClaim,
+        gateway: Gateway,
+    ) -> Result<Box<dyn ReplicaStorage>, SharedPoolError> {
+        if gateway.node != self.inner.me.node {
+            return Err(SharedPoolError::NotGateway);
+        }
+        let is_settled = |status: &ImageStatus| match status {
+            Some(Ok(image)) => image.generation >= gateway.generation && !image.lost.is_cancelled(),
+            Some(Err(_)) => true,
+            None => false,
+        };
+        let mut status = self.start_gateway(claim.volume, claim.replica);
+        let settled = timeout(OPEN_TIMEOUT, status.wait_for(is_settled)).await;
+        let settled = settled.map_err(|_| SharedPoolError::Timeout(OPEN_TIMEOUT))?;
+        let image = settled.ok().and_then(|status| status.clone()).ok_or(SharedPoolError::NotGateway)??;
+        Ok(Box::new(image))
+    }
+
+    fn start_gateway(&self, volume: VolumeId, replica: ReplicaId) -> watch::Receiver<ImageStatus> {
+        let mut running = self.inner.gateways.by_replica.lock();
+        let start = || {
+            let (sender, status) = watch::channel(None);
+            // It ends by itself when the daemon stops, so that it can release the image first.
+            self.inner.tasks.spawn(self.clone().run_gateway(volume, replica, sender));
+            status
+        };
+        running.entry(replica).or_insert_with(start).clone()
+    }
+
+    fn duty(&self, state: &ClusterState, id: ReplicaId) -> Option<Duty> {
+        let volume = state.volume_of_replica(id)?;
+        let replica = volume.replicas.get(&id)?;
+        let gateway = replica.gateway.filter(|gateway| gateway.node == self.inner.me.node)?;
+        let is_needed = !replica.is_healthy() || state.live_writer(volume).is_some();
+        if !is_needed || self.inner.cancel.is_cancelled() {
+            return None;
+        }
+        Some(Duty {
+            volume: volume.id,
+            replica: id,
+            gateway,
+            ceph: state.pools.get(&replica.pool)?.ceph.as_deref()?.clone(),
+            size: volume.stored_bytes(),
+            is_created: replica.is_created,
+            failure: replica.failure.clone(),
+        })
+    }
+
+    /// The present duty. If there is none, the task counts as ended.
+    fn next_duty(&self, replica: ReplicaId) -> Option<Duty> {
+        // The state is read under the lock, so that nobody counts on a task that has decided to end.
+        let mut running = self.inner.gateways.by_replica.lock();
+        let duty = self.duty(&self.state(), replica);
+        if duty.is_none() {
+            running.remove(&replica);
+        }
+        duty
+    }
+
+    /// Waits until a duty is over, or its volume has grown, and returns it as it is then.
+    async fn duty_changed(&self, duty: &Duty) -> Option<Duty> {
+        let mut applied = self.watch_volume(duty.volume);
+        loop {
+            let state = applied.state();
+            let now = self.duty(&state, duty.replica).filter(|now| now.gateway == duty.gateway)?;
+            if now.size > duty.size {
+                return Some(now);
+            }
+            self.inner.cancel.run_until_cancelled(applied.changed(state, None)).await.filter(|running| *running)?;
+        }
+    }
+
+    async fn duty_over(&self, duty: &Duty) {
+        self.duty_changed(&Duty { size: u64::MAX, ..duty.clone() }).await;
+    }
+
+    async fn run_gateway(self, volume: VolumeId, replica: ReplicaId, status: watch::Sender<ImageStatus>) {
+        let mut retry_delay = RETRY_DELAY_MIN;
+        while let Some(duty) = self.next_duty(replica) {
+            let began = Instant::now();
+            let opened = tokio::select! {
+                opened = self.open_image(&duty) => opened,
+                () = async { self.duty_over(&duty).await; sleep(CLOSE_TIMEOUT).await } => continue,
+            };
+
+            let is_over = match opened {
+                Ok(image) => {
+                    status.send_replace(Some(Ok(image.clone())));
+                    let is_over = tokio::select! {
+                        () = self.serve_image(duty.clone(), &image) => true,
+                        () = image.lost.cancelled() => false,
+                    };
+                    status.send_replace(None);
+                    self.close_image(replica, image).await;
+                    is_over
+                }
+                Err(error) => {
+                    tracing::warn!(%volume, %replica, %error, "cannot open a shared replica");
+                    status.send_replace(Some(Err(error.clone())));
+                    tokio::select! {
+                        () = self.report_open_failure(&duty, &error) => false,
+                        () = self.duty_over(&duty) => true,
+                    }
+                }
+            };
+
+            if is_over || began.elapsed() > RETRY_DELAY_MAX {
+                retry_delay = RETRY_DELAY_MIN;
+            }
+            if timeout(retry_delay, self.duty_over(&duty)).await.is_ok() || is_over {
+                // The next duty does not begin with this one's error.
+                status.send_replace(None);
+            }
+            retry_delay = RETRY_DELAY_MAX.min(2 * retry_delay);
+        }
+    }
+
+    /// Takes the image over, and creates or grows it as needed.
+    async fn open_image(&self, duty: &Duty) -> Result<OpenImage, SharedPoolError> {
+        let began = Instant::now();
+        let name = image_name(&duty.ceph, duty.volume, duty.replica);
+        let claim = GatewayClaim { generation: duty.gateway.generation, node: duty.gateway.node };
+        let worker = self.inner.ceph.connect(&duty.ceph).await?;
+        // One that was created and is missing is lost: an empty image would pass for a complete one.
+        if !duty.is_created {
+            match worker.create(&name, duty.size).await {
+                // An earlier attempt ended before it could report that.
+                Ok(()) | Err(RbdError::ImageExists) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        if duty.gateway.expects_release {
+            wait_for_release(&worker, &name, claim).await?;
+        }
+
+        let (data, control) = worker.open(&name, claim).await?;
+        if let Err(error) = prepare(&control, duty).await {
+            // If this fails too, the next attempt fences the worker.
+            let _ = control.release().await;
+            return Err(error.into());
+        }
+        tracing::info!(image = name, %claim, took = ?began.elapsed(), "took a shared replica over");
+        Ok(OpenImage::new(claim.generation, data, control))
+    }
+
+    /// Keeps the log and the image in step. Returns when the duty is over.
+    async fn serve_image(&self, duty: Duty, image: &OpenImage) {
+        let Duty { volume, replica, .. } = duty;
+        let work = async {
+            if !duty.is_created || duty.failure.is_some() {
+                self.propose(Command::Volume(VolumeCommand::ReplicaMade { volume, replica })).await;
+            }
+            let mut known = duty.clone();
+            while let Some(grown) = self.duty_changed(&known).await {
+                match image.control.grow(grown.size).await {
+                    Ok(()) => known = grown,
+                    Err(error) if error.is_pool_full() => sleep(RETRY_DELAY_MAX).await,
+                    Err(error) => {
+                        tracing::warn!(%volume, %replica, %error, "cannot grow a shared replica");
+                        image.lost.cancel();
+                        std::future::pending::<()>().await;
+                    }
+                }
+            }
+        };
+        tokio::select! {
+            () = work => {}
+            // A proposal or Ceph may hang.
+            () = self.duty_over(&duty) => {}
+        }
+    }
+
+    /// Ends the session, and releases the image if its requests finish in time.
+    async fn close_image(&self, replica: ReplicaId, image: OpenImage) {
+        let why = "its gateway has closed it";
+        // A worker that counts as lost may still be able to, and refuses if it has requests in flight.
+        let releasing = async {
+            self.inner.registry.end_session(replica, why).await;
+            image.control.clone().release().await
+        };
+        let released = timeout(CLOSE_TIMEOUT, releasing).await;
+        if !matches!(released, Ok(Ok(()))) {
+            tracing::warn!(%replica, ?released, "cannot release a shared replica; its next gateway fences this one");
+        }
+        // All requests end with the worker, so the session ends at once.
+        image.control.kill();
+        self.inner.registry.end_session(replica, why).await;
+    }
+
+    /// Tells the log of a replica that cannot be created, or that no other gateway could use either.
+    async fn report_open_failure(&self, duty: &Duty, error: &SharedPoolError) {
+        let is_lost = matches!(error, SharedPoolError::Rbd(RbdError::NoSuchImage | RbdError::Damaged(_)));
+        let mut reason = error.to_string();
+        reason.truncate(reason.floor_char_boundary(pollux_state::limits::FAILURE_REASON_MAX));
+        if (is_lost || !duty.is_created) && duty.failure.as_ref() != Some(&reason) {
+            let Duty { volume, replica, .. } = *duty;
+            self.propose(Command::Volume(VolumeCommand::ReplicaFailed { volume, replica, reason })).await;
+        }
+    }
+}
+
+async fn prepare(control: &RbdControl, duty: &Duty) -> Result<(), RbdError> {
+    // A damaged log must show here: in a session it would count as the loss of the worker, and be retried at once.
+    let log = control.read_sidecar(Sidecar::ActivityLog).await?;
+    if log.is_none() && !duty.is_created {
+        control.replace_sidecar(Sidecar::ActivityLog, &pollux_volume::empty_activity_log()).await?;
+    }
+    // A volume may have grown while nobody had it open.
+    control.grow(duty.size).await
+}

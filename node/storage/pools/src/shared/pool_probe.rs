@@ -1,0 +1,80 @@
+//! Watches whether this host reaches a shared pool, and how much space that has.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use parking_lot::Mutex;
+use pollux_rbd::CephPoolSpace;
+use pollux_state::{id::PoolId, shared_pool::CephPool};
+use pollux_wire::rpc_error_codes::RemoteError;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::ceph_client::SharedPoolError;
+use crate::{NodeStorage, PoolCapacity, PoolUsage};
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// The age at which a response no longer counts.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
+/// The wait after which a new worker is started. An old one retries its connections only rarely.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The last result of each pool's probe.
+#[derive(Debug, Default)]
+pub(crate) struct PoolProbes {
+    by_pool: Mutex<BTreeMap<PoolId, ProbeResult>>,
+}
+
+#[derive(Debug)]
+struct ProbeResult {
+    at: Instant,
+    space: Result<Option<CephPoolSpace>, SharedPoolError>,
+}
+
+impl PoolProbes {
+    fn record(&self, pool: PoolId, space: Result<Option<CephPoolSpace>, SharedPoolError>) {
+        self.by_pool.lock().insert(pool, ProbeResult { at: Instant::now(), space });
+    }
+
+    pub(crate) fn forget(&self, pool: PoolId) {
+        self.by_pool.lock().remove(&pool);
+    }
+}
+
+impl NodeStorage {
+    /// The shared pools as this host sees them. One that has just been added is missing until its first probe ends.
+    #[must_use]
+    pub fn shared_usage(&self) -> Vec<PoolUsage> {
+        let probes = self.inner.probes.by_pool.lock();
+        let usage = |(pool, ProbeResult { at, space }): (&PoolId, &ProbeResult)| {
+            let space = match space {
+                Ok(_) if at.elapsed() > SILENCE_MAX => Err(SharedPoolError::Timeout(at.elapsed())),
+                Ok(space) => Ok(space.map(capacity).unwrap_or_default()),
+                Err(error) => Err(error.clone()),
+            };
+            PoolUsage { pool: *pool, space: space.map_err(|error| RemoteError(error.to_string())) }
+        };
+        probes.iter().map(usage).collect()
+    }
+
+    /// Never returns.
+    pub(crate) async fn probe_shared_pool(&self, pool: PoolId, ceph: &CephPool) {
+        loop {
+            let error = match self.inner.ceph.connect(ceph).await {
+                Ok(worker) => loop {
+                    match timeout(PROBE_TIMEOUT, worker.probe()).await {
+                        Ok(Ok(space)) => self.inner.probes.record(pool, Ok(space)),
+                        Ok(Err(error)) => break error.into(),
+                        Err(_) => break SharedPoolError::Timeout(PROBE_TIMEOUT),
+                    }
+                    sleep(PROBE_INTERVAL).await;
+                },
+                Err(error) => error,
+            };
+            self.inner.probes.record(pool, Err(error));
+            sleep(PROBE_INTERVAL).await;
+        }
+    }
+}
+
+fn capacity(CephPoolSpace { stored, free }: CephPoolSpace) -> PoolCapacity {
+    PoolCapacity { size: stored.saturating_add(free), free, used: stored, ..PoolCapacity::default() }
+}
