@@ -215,6 +215,32 @@ fn disk_moves_between_ceph_and_local_pools_and_is_backed_up() {
 
 #[test]
 #[ignore = "needs Ceph: deploy/test --all"]
+fn vm_is_drained_undeleted_and_restored_without_any_local_pool() {
+    let (cluster, ceph) = start();
+    let (guest, mut boot) = boot(&cluster);
+    let has_payload = write_payload(&guest, 8);
+    let dir = tempfile::tempdir().unwrap();
+    add_vault(&cluster, dir.path());
+    back_up(&cluster, &guest, "n2");
+
+    let _ = cluster.run("n2", "node drain n1").code(exit::OK);
+    wait_gateway(&cluster, "the gateway to leave", |gateway| gateway != "n1");
+    cluster.stop("n1");
+    check_guest(&guest, &boot);
+
+    for revive in ["vm undelete web", "backup restore web"] {
+        for line in ["vm stop web --force", "vm delete web --volumes --yes", revive, "vm start web --wait"] {
+            let _ = cluster.run("n2", line).code(exit::OK);
+        }
+        boot = guest.wait_reboot(&boot, SETTLE);
+        guest.shell(&has_payload);
+    }
+    assert_eq!(replicas(&cluster, "n3")[0]["place"], "ceph");
+    assert_eq!((images(&ceph).len(), blocklisted(&ceph)), (2, 1), "the deleted volume is in the recycle bin");
+}
+
+#[test]
+#[ignore = "needs Ceph: deploy/test --all"]
 fn vm_is_created_from_an_image_in_the_default_shared_pool() {
     let (cluster, _ceph) = start();
     let _ = cluster.run("n1", "cluster set --default-pool ceph").code(exit::OK);
