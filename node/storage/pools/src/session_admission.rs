@@ -104,7 +104,7 @@ impl NodeStorage {
         }
 
         if let Some(gateway) = record.gateway {
-            return Ok(self.shared_storage(claim, gateway).await?);
+            return Ok(self.shared_storage(replica, gateway).await?);
         }
 
         let pool = state.pools.get(&record.pool).filter(|pool| pool.is_on(self.inner.me.node));

@@ -14,7 +14,9 @@ use pollux_rbd::{RbdControl, RbdError, Sidecar};
 use pollux_state::{
     ClusterState, Command, VolumeCommand,
     id::{ReplicaId, VolumeId},
+    limits::FAILURE_REASON_MAX,
     shared_pool::{CephPool, Gateway},
+    text_sanitizing::clip,
     volume::Volume,
 };
 use pollux_volume::ReplicaStorage;
@@ -61,15 +63,17 @@ struct Duty {
 impl NodeStorage {
     /// Starts the tasks that a volume's shared replicas need on this node.
     pub(crate) fn start_gateways(&self, state: &ClusterState, volume: &Volume) {
-        for replica in volume.replicas.keys().filter(|replica| self.duty(state, **replica).is_some()) {
-            self.start_gateway(volume.id, *replica);
+        for (id, replica) in &volume.replicas {
+            if replica.gateway.is_some() && self.duty(state, *id).is_some() {
+                self.start_gateway(*id);
+            }
         }
     }
 
     /// The storage of a shared replica, once this node has taken it over as `gateway`.
     pub(crate) async fn shared_storage(
         &self,
-        claim: &pollux_volume::ReplicaClaim,
+        replica: ReplicaId,
         gateway: Gateway,
     ) -> Result<Box<dyn ReplicaStorage>, SharedPoolError> {
         if gateway.node != self.inner.me.node {
@@ -80,19 +84,19 @@ impl NodeStorage {
             Some(Err(_)) => true,
             None => false,
         };
-        let mut status = self.start_gateway(claim.volume, claim.replica);
+        let mut status = self.start_gateway(replica);
         let settled = timeout(OPEN_TIMEOUT, status.wait_for(is_settled)).await;
         let settled = settled.map_err(|_| SharedPoolError::Timeout(OPEN_TIMEOUT))?;
         let image = settled.ok().and_then(|status| status.clone()).ok_or(SharedPoolError::NotGateway)??;
         Ok(Box::new(image))
     }
 
-    fn start_gateway(&self, volume: VolumeId, replica: ReplicaId) -> watch::Receiver<ImageStatus> {
+    fn start_gateway(&self, replica: ReplicaId) -> watch::Receiver<ImageStatus> {
         let mut running = self.inner.gateways.by_replica.lock();
         let start = || {
             let (sender, status) = watch::channel(None);
             // It ends by itself when the daemon stops, so that it can release the image first.
-            self.inner.tasks.spawn(self.clone().run_gateway(volume, replica, sender));
+            self.inner.tasks.spawn(self.clone().run_gateway(replica, sender));
             status
         };
         running.entry(replica).or_insert_with(start).clone()
@@ -145,7 +149,7 @@ impl NodeStorage {
         self.duty_changed(&Duty { size: u64::MAX, ..duty.clone() }).await;
     }
 
-    async fn run_gateway(self, volume: VolumeId, replica: ReplicaId, status: watch::Sender<ImageStatus>) {
+    async fn run_gateway(self, replica: ReplicaId, status: watch::Sender<ImageStatus>) {
         let mut retry_delay = RETRY_DELAY_MIN;
         while let Some(duty) = self.next_duty(replica) {
             let began = Instant::now();
@@ -166,7 +170,7 @@ impl NodeStorage {
                     is_over
                 }
                 Err(error) => {
-                    tracing::warn!(%volume, %replica, %error, "cannot open a shared replica");
+                    tracing::warn!(volume = %duty.volume, %replica, %error, "cannot open a shared replica");
                     status.send_replace(Some(Err(error.clone())));
                     tokio::select! {
                         () = self.report_open_failure(&duty, &error) => false,
@@ -261,8 +265,7 @@ impl NodeStorage {
     /// Tells the log of a replica that cannot be created, or that no other gateway could use either.
     async fn report_open_failure(&self, duty: &Duty, error: &SharedPoolError) {
         let is_lost = matches!(error, SharedPoolError::Rbd(RbdError::NoSuchImage | RbdError::Damaged(_)));
-        let mut reason = error.to_string();
-        reason.truncate(reason.floor_char_boundary(pollux_state::limits::FAILURE_REASON_MAX));
+        let reason = clip(&error.to_string(), FAILURE_REASON_MAX);
         if (is_lost || !duty.is_created) && duty.failure.as_ref() != Some(&reason) {
             let Duty { volume, replica, .. } = *duty;
             self.propose(Command::Volume(VolumeCommand::ReplicaFailed { volume, replica, reason })).await;

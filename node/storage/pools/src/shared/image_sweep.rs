@@ -8,7 +8,6 @@ use pollux_disk::{BlockBackend as _, DiskOp};
 use pollux_gateway::GatewayClaim;
 use pollux_rbd::RbdError;
 use pollux_state::{
-    ClusterState,
     id::{Generation, NodeId},
     shared_pool::CephPool,
     volume::Pool,
@@ -34,21 +33,22 @@ impl NodeStorage {
         let pool = record.id;
         let mut applied = self.inner.consensus.watch();
         let mut changes = PoolChangeTracker::new(pool);
-        let mut due = Some(Instant::now() + self.wait_for_turn(&self.state(), record));
+        let mut due = Some(Instant::now() + self.wait_for_turn(record));
         let mut retry_delay = RETRY_DELAY_MIN;
         loop {
             let state = applied.borrow_and_update().state.clone();
-            let wait = self.wait_for_turn(&state, state.pools.get(&pool).unwrap_or(record));
             if !state.pools.contains_key(&pool) {
                 // It may have held deleted volumes.
-                if wait.is_zero() && timeout(LAST_SWEEP_TIMEOUT, self.sweep(ceph)).await != Ok(true) {
+                if self.wait_for_turn(record).is_zero()
+                    && timeout(LAST_SWEEP_TIMEOUT, self.sweep(ceph)).await != Ok(true)
+                {
                     tracing::warn!(pool = ceph.url(), "images of deleted volumes may be left in a removed pool");
                 }
                 return;
             }
             let (_, has_removed) = changes.advance(&state);
             if has_removed {
-                due = due.into_iter().chain([Instant::now() + wait]).min();
+                due = due.into_iter().chain([Instant::now() + self.wait_for_turn(record)]).min();
             }
             drop(state);
 
@@ -59,7 +59,7 @@ impl NodeStorage {
                         due = None;
                         retry_delay = RETRY_DELAY_MIN;
                     } else {
-                        due = Some(Instant::now() + wait + retry_delay);
+                        due = Some(Instant::now() + self.wait_for_turn(record) + retry_delay);
                         retry_delay = RETRY_DELAY_MAX.min(2 * retry_delay);
                     }
                 }
@@ -67,7 +67,10 @@ impl NodeStorage {
         }
     }
 
-    fn wait_for_turn(&self, state: &ClusterState, pool: &Pool) -> Duration {
+    /// `record` stands in for a pool that has been removed.
+    fn wait_for_turn(&self, record: &Pool) -> Duration {
+        let state = self.state();
+        let pool = state.pools.get(&record.id).unwrap_or(record);
         let earlier = state.hosts().filter(|host| host.id < self.inner.me.node && state.can_stand_in(host.id, pool));
         earlier.map(|_| TURN).sum()
     }
