@@ -127,11 +127,12 @@ impl Consensus {
             | Command::Cancel { .. }
             | Command::RecordDowntime { .. }
             | Command::AddPool { .. }
-            | Command::AddCephPool { .. }
+            | Command::AddSharedPool { .. }
             | Command::SetCephLogin { .. }
             | Command::ReportPoolPath { .. }
             | Command::RemovePool { .. }
             | Command::CreateVolume { .. }
+            | Command::AdoptImage { .. }
             | Command::SetHaOverrides { .. }
             | Command::RewindVolumes { .. }
             | Command::RecordAvailability { .. }

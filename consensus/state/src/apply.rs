@@ -524,12 +524,13 @@ impl LogEntryApplier<'_> {
                 self.remove_node(*node, *expected_incarnation, *new_home, *lost)
             }
             Command::AddPool { name, path } => self.add_pool(name, path),
-            Command::AddCephPool { name, ceph } => self.add_ceph_pool(name, ceph),
+            Command::AddSharedPool { name, storage } => self.add_shared_pool(name, storage),
             Command::SetCephLogin { pool, monitors, user, key } => self.set_ceph_login(*pool, monitors, user, *key),
             Command::ReportPoolPath { pool, is_lost } => self.record_pool_path(*pool, *is_lost),
             Command::AdoptPool { pool, path } => self.adopt_pool(*pool, path),
             Command::RemovePool { pool } => self.remove_pool(*pool),
             Command::CreateVolume { name, size, pools } => self.create_volume(name, *size, pools),
+            Command::AdoptImage { name, size, pool, image } => self.adopt_image(name, *size, *pool, image),
             Command::RollBack { volumes } => self.roll_back(volumes),
             Command::RewindVolumes { replicas } => self.rewind_volumes(replicas),
             Command::RecordAvailability { what } => self.record_observation(*what),

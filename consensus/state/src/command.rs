@@ -181,11 +181,11 @@ pub enum Command {
         /// Its path on that node.
         path: String,
     },
-    /// A pool of Ceph, whose fence `proposer` has tested, becomes a shared pool. Outcome: [`ApplyOutcome::PoolAdded`].
-    AddCephPool {
+    /// Storage whose fence `proposer` has tested becomes a shared pool. Outcome: [`ApplyOutcome::PoolAdded`].
+    AddSharedPool {
         /// Its name, unique in the cluster.
         name: String,
-        ceph: alloc::boxed::Box<crate::shared_pool::CephPool>,
+        storage: alloc::boxed::Box<crate::shared_pool::SharedStorage>,
     },
     /// A shared pool gets other monitors, or another user or key, which `proposer` has tested.
     SetCephLogin { pool: PoolId, monitors: String, user: String, key: crate::backup_ids::SecretsId },
@@ -209,6 +209,9 @@ pub enum Command {
         /// One to three, all different. The first replica is the authority.
         pools: Vec<PoolId>,
     },
+    /// Creates a volume from another program's image in a shared pool, which `proposer` has checked. The replica's
+    /// gateway renames the image. Outcome: [`ApplyOutcome::VolumeCreated`].
+    AdoptImage { name: String, size: u64, pool: PoolId, image: String },
     /// Roll idle volumes back to their snapshots, all or none. Their current content is lost.
     RollBack {
         /// Each volume, with its snapshot.

@@ -198,7 +198,10 @@ impl Command {
             Self::ReportCrash { .. } | Self::ReportEntryDrop { .. } => CRASH_RESCUE_SINCE,
             Self::SetMemoryBudget { .. } => MEMORY_BUDGETS_SINCE,
             Self::SetDefaultPool { .. } => DEFAULT_POOL_SINCE,
-            Self::AddCephPool { .. } | Self::SetCephLogin { .. } | Self::ReportPoolPath { .. } => SHARED_POOLS_SINCE,
+            Self::AddSharedPool { .. }
+            | Self::AdoptImage { .. }
+            | Self::SetCephLogin { .. }
+            | Self::ReportPoolPath { .. } => SHARED_POOLS_SINCE,
             Self::RewindVolumes { .. } => REWINDS_SINCE,
             Self::RecordAvailability { .. } => AVAILABILITY_SINCE,
             Self::ChangeSettings { .. }

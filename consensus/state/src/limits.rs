@@ -96,6 +96,8 @@ pub const POOL_PATH_MAX: usize = 1024;
 pub const CEPH_MONITORS_MAX: usize = 2048;
 /// Length of the name of a Ceph pool, namespace or user, in bytes.
 pub const CEPH_NAME_MAX: usize = 128;
+/// Length of a path on an NFS server, in bytes.
+pub const NFS_PATH_MAX: usize = 1024;
 /// Length of the reason why a replica cannot be used, in bytes. Longer texts are cut.
 pub const FAILURE_REASON_MAX: usize = 160;
 /// Maximum retention of an old replica after a storage migration, in milliseconds: four weeks. After that it is a

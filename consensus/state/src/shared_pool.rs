@@ -4,6 +4,7 @@
 //! and serves it like one of its own.
 
 use alloc::{format, string::String};
+use core::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
@@ -11,6 +12,29 @@ use crate::{
     backup_ids::SecretsId,
     id::{Generation, NodeId},
 };
+
+/// The port of an NFS server, unless its URL names another.
+pub const NFS_PORT: u16 = 2049;
+
+/// The storage behind a shared pool.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SharedStorage {
+    Ceph(CephPool),
+    Nfs(NfsPool),
+}
+
+/// A directory on an NFS server, and the user as whom the hosts access it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NfsPool {
+    /// All hosts use this one address, since some servers keep the clients of each of theirs apart.
+    pub server: SocketAddr,
+    /// From the server's NFS 4 root.
+    pub path: String,
+    pub uid: u32,
+    pub gid: u32,
+    /// A random number in the names of this pool's files and clients, so that others can use the same server.
+    pub image_tag: u32,
+}
 
 /// A pool of a Ceph cluster, and the user as whom the hosts connect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,10 +64,56 @@ pub struct Gateway {
     pub expects_release: bool,
 }
 
-impl CephPool {
+impl SharedStorage {
     /// The pool as users write it.
     #[must_use]
     pub fn url(&self) -> String {
+        match self {
+            Self::Ceph(ceph) => ceph.url(),
+            Self::Nfs(nfs) => nfs.url(),
+        }
+    }
+
+    /// The random number in the names of this pool's images.
+    #[must_use]
+    pub fn image_tag(&self) -> u32 {
+        match self {
+            Self::Ceph(ceph) => ceph.image_tag,
+            Self::Nfs(nfs) => nfs.image_tag,
+        }
+    }
+
+    /// `None` for another kind.
+    #[must_use]
+    pub fn as_ceph(&self) -> Option<&CephPool> {
+        if let Self::Ceph(ceph) = self { Some(ceph) } else { None }
+    }
+
+    /// True if both are in the same place, whoever accesses them.
+    pub(crate) fn is_same_place(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Ceph(one), Self::Ceph(other)) => one.monitors == other.monitors && one.url() == other.url(),
+            (Self::Nfs(one), Self::Nfs(other)) => one.server == other.server && one.path == other.path,
+            (Self::Ceph(_), Self::Nfs(_)) | (Self::Nfs(_), Self::Ceph(_)) => false,
+        }
+    }
+}
+
+impl NfsPool {
+    fn url(&self) -> String {
+        let Self { server, path, uid, gid, .. } = self;
+        let server = format!("{server}");
+        let server = server.strip_suffix(&format!(":{NFS_PORT}")).unwrap_or(&server);
+        if *uid == 0 && *gid == 0 {
+            format!("nfs://{server}{path}")
+        } else {
+            format!("nfs://{server}{path}?uid={uid}&gid={gid}")
+        }
+    }
+}
+
+impl CephPool {
+    fn url(&self) -> String {
         if self.namespace.is_empty() {
             format!("rbd://{}", self.pool)
         } else {

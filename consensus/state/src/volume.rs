@@ -31,7 +31,7 @@ use crate::{
     id::{Generation, NodeId, OpId, Owner, PoolId, ReplicaId, VmId, VolumeId},
     limits::VOLUME_BLOCK_BYTES,
     operation::ReplicaCopyReport,
-    shared_pool::{CephPool, Gateway},
+    shared_pool::{Gateway, SharedStorage},
     volume_restore::VolumeRestore,
 };
 
@@ -51,7 +51,7 @@ pub struct Pool {
     pub since: UnixMs,
     /// The storage of a shared pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ceph: Option<Box<CephPool>>,
+    pub storage: Option<Box<SharedStorage>>,
     /// The hosts that have lost their path to a shared pool. Others are the gateways of their volumes.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unreachable_from: BTreeSet<NodeId>,
@@ -186,6 +186,9 @@ pub struct Replica {
     /// Present if its pool is shared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gateway: Option<Gateway>,
+    /// The image of another program in its shared pool that it begins as, instead of empty.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub adopted_image: Option<Box<str>>,
 }
 
 /// A node's right to work on a volume while no VM runs with it.
@@ -295,7 +298,7 @@ impl Pool {
             name: name.into(),
             path: path.into(),
             since,
-            ceph: None,
+            storage: None,
             unreachable_from: BTreeSet::new(),
         }
     }
@@ -318,14 +321,14 @@ impl Pool {
         self.node.is_none_or(|node| !down.contains(&node))
     }
 
-    pub(crate) fn on_ceph(id: PoolId, name: &str, ceph: &CephPool, since: UnixMs) -> Self {
+    pub(crate) fn shared(id: PoolId, name: &str, storage: &SharedStorage, since: UnixMs) -> Self {
         Self {
             id,
             node: None,
             name: name.into(),
-            path: ceph.url(),
+            path: storage.url(),
             since,
-            ceph: Some(Box::new(ceph.clone())),
+            storage: Some(Box::new(storage.clone())),
             unreachable_from: BTreeSet::new(),
         }
     }
@@ -343,6 +346,7 @@ impl Replica {
             is_filling: false,
             degraded_since: None,
             gateway: None,
+            adopted_image: None,
         }
     }
 

@@ -20,6 +20,8 @@ macro_rules! for_each_target {
             log_entries,
             messages,
             nbd_client,
+            nfs_metadata,
+            nfs_replies,
             nic_frames,
             page_frame,
             qmp_lines,

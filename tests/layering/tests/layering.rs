@@ -24,6 +24,7 @@ stamps: state
 mirror: wire
 gateway: wire
 rbd: disk gateway wire
+nfs: disk gateway wire
 disk:
 cloud-init: wire
 vnc:
@@ -40,7 +41,7 @@ net: wire
 vm: state wire
 replication: failpoints link memory state vm wire
 agent: api cgroup disk failpoints image link memory net qemu replication stamps state vm volume wire
-pools: disk failpoints gateway link mirror raft rbd stamps state volume wire
+pools: disk failpoints gateway link mirror nfs raft rbd stamps state volume wire
 healing: state
 history: api wire
 leader: healing raft state wire

@@ -1,20 +1,32 @@
-//! Simulates the gateways of one replica on Ceph (safety rule 39).
+//! Simulates the gateways of one replica on shared storage (safety rule 39).
 //!
-//! The real [`pollux_gateway::take_over`] runs in workers that hang, die and come back at any step, and whose writes
-//! arrive at any later time. The model servers learn of the blocklist late. The oracle checks that no gateway's write
-//! lands after a successor has used that block, that a former gateway never disturbs a newer one, and that the last
+//! The real takeover runs in workers that hang, die and come back at any step, and whose writes
+//! arrive at any later time. Even seeds run on a model of Ceph, and odd ones on one of NFS. The oracle checks that no gateway's write
+//! lands after a successor has used that block, that a former gateway never replaces a newer one, and that the last
 //! gateway gets the replica.
 
 mod ceph_model;
-mod worker;
+mod ceph_worker;
+mod nfs_model;
+mod oracle;
+mod storage_model;
 
-use std::{cell::RefCell, rc::Rc};
+use std::{
+    cell::RefCell,
+    rc::Rc,
+    task::{Context, Waker},
+};
 
 use clap::ValueEnum;
 use pollux_gateway::GatewayClaim;
 use pollux_wire::id::{Generation, NodeId};
 
-use self::{ceph_model::CephModel, worker::Worker};
+use self::{
+    ceph_model::CephModel,
+    nfs_model::NfsModel,
+    oracle::Oracle,
+    storage_model::{StorageModel, WorkerLife},
+};
 use crate::{
     CoverageMilestoneCounts, FaultCounts, SeededSimRng, SimFailure, failure_report::replay_options, panic_capture,
     trace::SimRunTrace,
@@ -43,11 +55,17 @@ pub enum GatewayNegativeControl {
     NoRecordVersionCheck,
     /// A gateway releases the replica with writes in flight.
     ReleaseBeforeDrain,
+    /// On NFS, the replica's client has another name on each host.
+    ClientNamePerHost,
+    /// On NFS, a gateway checks the stored claim only before it has the session.
+    ClaimOnlyPeeked,
+    /// An NFS server ends a session without waiting for its writes in progress.
+    ServerDoesNotWait,
 }
 
 impl GatewayNegativeControl {
     /// Each defect is found by one of so many seeds.
-    pub const SEEDS: u64 = 200;
+    pub const SEEDS: u64 = 400;
 
     /// Its name on the command line.
     #[must_use]
@@ -111,9 +129,14 @@ impl GatewaySimOutcome {
     }
 }
 
-struct GatewayWorld {
+struct Worker {
+    life: WorkerLife,
+    is_hung: bool,
+}
+
+struct GatewayWorld<M> {
     rng: SeededSimRng,
-    ceph: Rc<RefCell<CephModel>>,
+    storage: Rc<RefCell<M>>,
     workers: Vec<Worker>,
     /// All that the log has issued, the newest last.
     claims: Vec<GatewayClaim>,
@@ -124,38 +147,47 @@ struct GatewayWorld {
 /// # Errors
 /// The first rule that was broken.
 pub fn run(seed: u64, settings: &GatewaySimSettings) -> Result<GatewaySimOutcome, Box<SimFailure>> {
-    let ceph = Rc::new(RefCell::new(CephModel::new(settings.control, SimRunTrace::new(settings.print))));
-    let mut world =
-        GatewayWorld { rng: SeededSimRng::new(seed), ceph: ceph.clone(), workers: Vec::new(), claims: Vec::new() };
+    if seed.is_multiple_of(2) { run_on::<CephModel>(seed, settings) } else { run_on::<NfsModel>(seed, settings) }
+}
+
+fn run_on<M: StorageModel>(seed: u64, settings: &GatewaySimSettings) -> Result<GatewaySimOutcome, Box<SimFailure>> {
+    let storage = Rc::new(RefCell::new(M::new(Oracle::new(settings.control, SimRunTrace::new(settings.print)))));
+    let mut world = GatewayWorld {
+        rng: SeededSimRng::new(seed),
+        storage: storage.clone(),
+        workers: Vec::new(),
+        claims: Vec::new(),
+    };
     let result = panic_capture::catch(|| {
         world.appoint_gateway();
         for _ in 0..STEPS {
             world.step();
-            ceph.borrow_mut().end_step()?;
+            storage.borrow_mut().oracle().end_step()?;
         }
         world.converge()
     });
 
-    let ceph = ceph.borrow();
+    let mut storage = storage.borrow_mut();
+    let oracle = storage.oracle();
     match result {
-        Ok(()) => Ok(ceph.outcome.clone()),
+        Ok(()) => Ok(oracle.outcome.clone()),
         Err(what) => {
             let options = replay_options("--steps", STEPS, STEPS, settings.control);
-            let tail = ceph.trace.tail();
-            Err(Box::new(SimFailure { simulation: "gateway", seed, steps: ceph.step, what, tail, options }))
+            let tail = oracle.trace.tail();
+            Err(Box::new(SimFailure { simulation: "gateway", seed, steps: oracle.step, what, tail, options }))
         }
     }
 }
 
-impl GatewayWorld {
+impl<M: StorageModel> GatewayWorld<M> {
     fn step(&mut self) {
         match self.rng.below(100) {
             0..=1 => self.appoint_gateway(),
             2 => self.restart_gateway(),
             3..=4 => self.start_stale_worker(),
             5..=8 => self.disturb_worker(),
-            9 => self.ceph.borrow_mut().spread_blocklist(&mut self.rng),
-            10..=24 => self.ceph.borrow_mut().deliver_some_write(&mut self.rng),
+            9 => self.storage.borrow_mut().change(&mut self.rng),
+            10..=24 => self.storage.borrow_mut().deliver_some_write(&mut self.rng),
             _ => self.run_some_worker(),
         }
     }
@@ -185,7 +217,8 @@ impl GatewayWorld {
         if self.workers.len() == WORKERS_MAX {
             self.crash_worker();
         }
-        self.workers.push(Worker::start(self.ceph.clone(), claim, SeededSimRng::new(self.rng.bits())));
+        let life = M::start_worker(self.storage.clone(), claim, SeededSimRng::new(self.rng.bits()));
+        self.workers.push(Worker { life, is_hung: false });
     }
 
     fn crash_worker(&mut self) {
@@ -215,7 +248,7 @@ impl GatewayWorld {
             return;
         }
         let index = self.rng.pick(&running);
-        if self.workers[index].step().is_ready() {
+        if self.workers[index].life.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready() {
             self.workers.swap_remove(index);
         }
     }
@@ -226,9 +259,9 @@ impl GatewayWorld {
         self.appoint_gateway();
         for _ in 0..TAKEOVER_STEPS_MAX {
             self.run_some_worker();
-            let mut ceph = self.ceph.borrow_mut();
-            ceph.end_step()?;
-            if ceph.last_gateway() == Some(self.newest_claim()) {
+            let mut storage = self.storage.borrow_mut();
+            storage.oracle().end_step()?;
+            if storage.oracle().last_gateway == Some(self.newest_claim()) {
                 return Ok(());
             }
         }
@@ -240,6 +273,6 @@ impl GatewayWorld {
     }
 
     fn count(&self, fault: GatewayFaultKind) {
-        self.ceph.borrow_mut().outcome.faults.count(fault, []);
+        self.storage.borrow_mut().oracle().outcome.faults.count(fault, []);
     }
 }

@@ -10,7 +10,7 @@
 //! - [`cluster`]: entire daemons. The real consensus, link and VM actors, with a simulated network, disks and machines.
 //! - [`chaos`]: fault injection. The real state machine, with skewed clocks and delayed messages.
 //! - [`healing`]: replica rebuilds. The real planner and state machine, with model hosts, pools and writers.
-//! - [`gateway`]: access to a replica on Ceph. The real takeover, with model servers and late writes.
+//! - [`gateway`]: access to a replica on Ceph or NFS. The real takeover, with model servers and late writes.
 //! - [`placement_bench`]: not a simulation, but a benchmark of the scheduler on a large cluster.
 
 pub mod chaos;

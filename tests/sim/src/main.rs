@@ -46,7 +46,7 @@ enum SimulatorSubcommand {
     Chaos(ChaosSimArgs),
     /// Replica rebuilds: real planner and state machine, model hosts, pools and writers.
     Healing(HealingSimArgs),
-    /// Gateways of a replica on Ceph: real takeover, model servers and workers.
+    /// Gateways of a replica on Ceph or NFS: real takeover, model servers and workers.
     Gateway(GatewaySimArgs),
     /// Measure how long the real scheduler takes to plan for the loss of a node in a synthetic cluster.
     Places(PlacementSimArgs),

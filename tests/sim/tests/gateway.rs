@@ -5,14 +5,14 @@ use pollux_sim::gateway::{GatewayNegativeControl, GatewaySimSettings, run};
 use crate::sum_seeds;
 
 /// Seeds of the daily run; `pollux-sim` runs more.
-const SEEDS: u64 = 500;
+const SEEDS: u64 = 1_000;
 const STALE_WRITE: &str = "a stale write";
 
 #[test]
 fn no_write_of_a_former_gateway_lands() {
     let total = sum_seeds(SEEDS, |seed| run(seed, &GatewaySimSettings::default()));
 
-    assert!(total.milestones.by_name().values().all(|times| *times > SEEDS / 10), "too little happened: {total:?}");
+    assert!(total.milestones.by_name().values().all(|times| *times > SEEDS / 20), "too little happened: {total:?}");
 }
 
 /// Asserts that some seed finds this violation.
@@ -50,4 +50,19 @@ fn detects_gateway_record_overwritten_in_a_race() {
 #[test]
 fn detects_release_with_writes_in_flight() {
     assert_detected(GatewayNegativeControl::ReleaseBeforeDrain, STALE_WRITE);
+}
+
+#[test]
+fn detects_nfs_client_name_per_host() {
+    assert_detected(GatewayNegativeControl::ClientNamePerHost, STALE_WRITE);
+}
+
+#[test]
+fn detects_claim_checked_only_before_the_session() {
+    assert_detected(GatewayNegativeControl::ClaimOnlyPeeked, "has replaced the newer gateway");
+}
+
+#[test]
+fn detects_nfs_server_that_does_not_wait_for_writes() {
+    assert_detected(GatewayNegativeControl::ServerDoesNotWait, STALE_WRITE);
 }

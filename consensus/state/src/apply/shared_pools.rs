@@ -3,7 +3,8 @@
 //! A gateway follows the volume's writer, in the entry that changes the writer. That needs no lease and no wait,
 //! because the storage fences the previous gateway (safety rule 39).
 
-use alloc::{collections::BTreeSet, format, vec::Vec};
+use alloc::{collections::BTreeSet, format, vec, vec::Vec};
+use core::ops::RangeInclusive;
 
 use super::{ApplyResult, EventSubject, LogEntryApplier, changes::Baseline};
 use crate::{
@@ -11,25 +12,25 @@ use crate::{
     backup_ids::SecretsId,
     command::{ApplyOutcome, Refusal},
     id::{Generation, NodeId, PoolId, ReplicaId, VolumeId},
-    limits::{CEPH_MONITORS_MAX, CEPH_NAME_MAX, POOLS_MAX, SHARED_POOLS_MAX},
-    shared_pool::{CephPool, Gateway},
+    limits::{CEPH_MONITORS_MAX, CEPH_NAME_MAX, NFS_PATH_MAX, POOLS_MAX, SHARED_POOLS_MAX},
+    shared_pool::{CephPool, Gateway, SharedStorage},
     validation::check_name,
     vm::{VmOwnershipPhase, VmStopCause},
-    volume::{Pool, Volume},
+    volume::{Pool, Replica, Volume},
 };
 
 impl LogEntryApplier<'_> {
-    /// Adds a pool on Ceph, whose fence the proposer has tested.
-    pub(super) fn add_ceph_pool(&mut self, name: &str, ceph: &CephPool) -> ApplyResult {
+    /// Adds a pool whose fence the proposer has tested.
+    pub(super) fn add_shared_pool(&mut self, name: &str, storage: &SharedStorage) -> ApplyResult {
         check_name("pool", name)?;
-        check_ceph_pool(ceph)?;
+        check_storage(storage)?;
         // A name without a node selects among the nodes' pools, too, so it must not mean both.
         if let Some(same) = self.state.pools.values().find(|pool| pool.name == name) {
             return Err(Refusal::NameTaken(self.state.pool_location(same.id)));
         }
-        let url = ceph.url();
-        let has_same_monitors = |pool: &Pool| pool.ceph.as_ref().is_some_and(|other| other.monitors == ceph.monitors);
-        if let Some(same) = self.state.shared_pools().find(|pool| pool.path == url && has_same_monitors(pool)) {
+        let url = storage.url();
+        let is_same = |pool: &&Pool| pool.storage.as_ref().is_some_and(|other| other.is_same_place(storage));
+        if let Some(same) = self.state.shared_pools().find(is_same) {
             return Err(Refusal::invalid("path", format!("{url} is pool {} already; use that", same.name)));
         }
         if self.state.pools.len() >= POOLS_MAX {
@@ -41,35 +42,53 @@ impl LogEntryApplier<'_> {
 
         let id = self.state.last_pool_id.next();
         self.state.last_pool_id = id;
-        self.state.pools.insert(id, Pool::on_ceph(id, name, ceph, self.proposal.at));
+        self.state.pools.insert(id, Pool::shared(id, name, storage, self.proposal.at));
         self.record_event(EventSubject::default(), format!("shared pool {name} was added: {url}"));
         Ok(ApplyOutcome::PoolAdded(id))
     }
 
     /// Images that are open keep their connections.
     pub(super) fn set_ceph_login(&mut self, id: PoolId, monitors: &str, user: &str, key: SecretsId) -> ApplyResult {
-        let (pool, before) = self.shared_pool(id)?;
-        let ceph = CephPool { monitors: monitors.into(), user: user.into(), key, ..before.clone() };
-        check_ceph_pool(&ceph)?;
+        let pool = self.pool(id)?;
+        let Some(before) = pool.storage.as_deref().and_then(SharedStorage::as_ceph) else {
+            return Err(Refusal::invalid("pool", format!("{} is not on Ceph", self.state.pool_location(id))));
+        };
+        let storage =
+            SharedStorage::Ceph(CephPool { monitors: monitors.into(), user: user.into(), key, ..before.clone() });
+        check_storage(&storage)?;
 
-        let pool = Pool { ceph: Some(ceph.into()), ..pool.clone() };
+        let pool = Pool { storage: Some(storage.into()), ..pool.clone() };
         let text = format!("the hosts now connect to pool {} as client.{user}", pool.name);
         self.state.pools.insert(id, pool);
         self.record_event(EventSubject::default(), text);
         Ok(ApplyOutcome::Done)
     }
 
-    fn shared_pool(&self, id: PoolId) -> Result<(&Pool, &CephPool), Refusal> {
-        let pool = self.pool(id)?;
+    /// From here on the image belongs to the volume, and is deleted with it.
+    pub(super) fn adopt_image(&mut self, name: &str, size: u64, id: PoolId, image: &str) -> ApplyResult {
+        let pool = self.shared_pool(id)?.name.clone();
+        check_text("image", image, 1..=NFS_PATH_MAX)?;
+        let awaits_image = |replica: &Replica| !replica.is_created && replica.adopted_image.as_deref() == Some(image);
+        if let Some(other) = self.state.volumes_in(id).find(|volume| volume.replicas.values().any(awaits_image)) {
+            return Err(Refusal::wrong_volume_state(other, format!("it is adopting {image} already")));
+        }
+
+        let volume = self.add_volume(name, size, &[id], Some(image))?;
+        self.set_has_booted(volume, true);
+        self.record_event(EventSubject::volume(volume), format!("volume {name} adopts {image} in pool {pool}"));
+        Ok(ApplyOutcome::VolumeCreated(volume))
+    }
+
+    fn shared_pool(&self, id: PoolId) -> Result<&Pool, Refusal> {
         let is_local = || Refusal::invalid("pool", format!("{} is not shared", self.state.pool_location(id)));
-        Ok((pool, pool.ceph.as_deref().ok_or_else(is_local)?))
+        Some(self.pool(id)?).filter(|pool| pool.is_shared()).ok_or_else(is_local)
     }
 
     /// The proposer has lost its path to a shared pool, or has it again. The gateways follow.
     pub(super) fn record_pool_path(&mut self, id: PoolId, is_lost: bool) -> ApplyResult {
         let by = self.proposal.proposer;
         let host = self.host(by)?.name.clone();
-        let (pool, _) = self.shared_pool(id)?;
+        let pool = self.shared_pool(id)?;
         if pool.unreachable_from.contains(&by) == is_lost {
             return Ok(ApplyOutcome::Done);
         }
@@ -180,18 +199,23 @@ impl ClusterState {
     }
 }
 
-fn check_ceph_pool(ceph: &CephPool) -> Result<(), Refusal> {
-    let texts = [
-        ("monitors", &ceph.monitors, 1..=CEPH_MONITORS_MAX),
-        ("Ceph pool", &ceph.pool, 1..=CEPH_NAME_MAX),
-        ("namespace", &ceph.namespace, 0..=CEPH_NAME_MAX),
-        ("Ceph user", &ceph.user, 1..=CEPH_NAME_MAX),
-    ];
-    for (what, text, length) in texts {
-        if !length.contains(&text.len()) || text.chars().any(char::is_control) {
-            let why = format!("give {} to {} bytes, without control characters", length.start(), length.end());
-            return Err(Refusal::invalid(what, why));
-        }
+fn check_storage(storage: &SharedStorage) -> Result<(), Refusal> {
+    let texts = match storage {
+        SharedStorage::Ceph(ceph) => vec![
+            ("monitors", &ceph.monitors, 1..=CEPH_MONITORS_MAX),
+            ("Ceph pool", &ceph.pool, 1..=CEPH_NAME_MAX),
+            ("namespace", &ceph.namespace, 0..=CEPH_NAME_MAX),
+            ("Ceph user", &ceph.user, 1..=CEPH_NAME_MAX),
+        ],
+        SharedStorage::Nfs(nfs) => vec![("path", &nfs.path, 1..=NFS_PATH_MAX)],
+    };
+    texts.into_iter().try_for_each(|(what, text, length)| check_text(what, text, length))
+}
+
+fn check_text(what: &'static str, text: &str, length: RangeInclusive<usize>) -> Result<(), Refusal> {
+    if !length.contains(&text.len()) || text.chars().any(char::is_control) {
+        let why = format!("give {} to {} bytes, without control characters", length.start(), length.end());
+        return Err(Refusal::invalid(what, why));
     }
     Ok(())
 }

@@ -27,6 +27,21 @@ impl LogEntryApplier<'_> {
     /// Creates an empty volume with a replica in each of `pools`. All start in the in-sync set, and their nodes create
     /// them when they see the entry. Nothing is written before that.
     pub(super) fn create_volume(&mut self, name: &str, size: u64, pools: &[PoolId]) -> ApplyResult {
+        let id = self.add_volume(name, size, pools, None)?;
+        self.set_has_booted(id, false);
+        let text = format!("volume {name} of {} was created in {}", sized(size), self.pool_locations(pools));
+        self.record_event(EventSubject::volume(id), text);
+        Ok(ApplyOutcome::VolumeCreated(id))
+    }
+
+    /// Adds a volume whose replicas are yet to be created.
+    pub(super) fn add_volume(
+        &mut self,
+        name: &str,
+        size: u64,
+        pools: &[PoolId],
+        adopted_image: Option<&str>,
+    ) -> Result<VolumeId, Refusal> {
         check_name("volume", name)?;
         check_size(size)?;
         self.check_volume_name_free(name)?;
@@ -38,13 +53,10 @@ impl LogEntryApplier<'_> {
 
         let mut replicas = BTreeMap::new();
         for pool in pools {
-            replicas.insert(self.next_replica_id(), Replica::pending(*pool));
+            let replica = Replica { adopted_image: adopted_image.map(Into::into), ..Replica::pending(*pool) };
+            replicas.insert(self.next_replica_id(), replica);
         }
-        let id = self.new_volume(name, size, replicas, None);
-        self.set_has_booted(id, false);
-        let text = format!("volume {name} of {} was created in {}", sized(size), self.pool_locations(pools));
-        self.record_event(EventSubject::volume(id), text);
-        Ok(ApplyOutcome::VolumeCreated(id))
+        Ok(self.new_volume(name, size, replicas, None))
     }
 
     pub(super) fn set_has_booted(&mut self, id: VolumeId, has_booted: bool) {

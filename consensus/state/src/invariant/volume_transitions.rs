@@ -58,7 +58,7 @@ impl ClusterStateTransition<'_> {
             let is_reported = matches!(proposal.command, Command::ReportPoolPath { pool, .. } if pool == *id)
                 && *old == crate::volume::Pool { unreachable_from: old.unreachable_from.clone(), ..new.clone() };
             let has_new_login = matches!(proposal.command, Command::SetCephLogin { pool, .. } if pool == *id)
-                && *old == crate::volume::Pool { ceph: old.ceph.clone(), ..new.clone() };
+                && *old == crate::volume::Pool { storage: old.storage.clone(), ..new.clone() };
             let rule = "a pool changes only by its adoption, a report of a path, or a new login";
             require(old == new || is_adopted || is_reported || has_new_login, rule, name)?;
         }

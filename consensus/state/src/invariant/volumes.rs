@@ -55,7 +55,11 @@ impl ClusterState {
             // IDs count up from 1. One above the counter would be issued a second time (safety rule 19).
             let is_keyed = *id == pool.id && id.0 > 0 && *id <= self.last_pool_id;
             require(is_keyed, "a pool is keyed by its ID, which is not above the last issued", location)?;
-            require(pool.is_shared() == pool.ceph.is_some(), "a pool has either a node or shared storage", location)?;
+            require(
+                pool.is_shared() == pool.storage.is_some(),
+                "a pool has either a node or shared storage",
+                location,
+            )?;
             let Some(node) = pool.node else {
                 let is_unique = self.pools.values().all(|other| other.id == *id || other.name != pool.name);
                 require(is_unique, "the name of a shared pool is unique", location)?;

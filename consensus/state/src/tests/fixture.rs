@@ -529,7 +529,13 @@ pub(super) fn add_ceph_pool(name: &str) -> Command {
         key: crate::backup::SecretsId(7),
         image_tag: 9,
     };
-    Command::AddCephPool { name: name.into(), ceph: ceph.into() }
+    Command::AddSharedPool { name: name.into(), storage: crate::shared_pool::SharedStorage::Ceph(ceph).into() }
+}
+
+pub(super) fn add_nfs_pool(name: &str) -> Command {
+    let server = "192.0.2.7:2049".parse().unwrap();
+    let nfs = crate::shared_pool::NfsPool { server, path: "/vms".into(), uid: 107, gid: 108, image_tag: 9 };
+    Command::AddSharedPool { name: name.into(), storage: crate::shared_pool::SharedStorage::Nfs(nfs).into() }
 }
 
 pub(super) fn set_ceph_login(pool: PoolId) -> Command {
@@ -680,4 +686,8 @@ pub(super) fn upgraded(mut cluster: ClusterStateFixture) -> ClusterStateFixture 
 /// The variant's name, after that of its group if it has one: `Vm(Claim`.
 pub(super) fn kind(command: &Command) -> String {
     format!("{command:?}").split(' ').next().unwrap_or_default().to_string()
+}
+
+pub(super) fn adopt_image(name: &str, pool: PoolId) -> Command {
+    Command::AdoptImage { name: name.into(), size: 10 * GIB, pool, image: "vm-100-disk-0".into() }
 }

@@ -283,6 +283,8 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         add_ceph_pool("ceph"),
         Command::ReportPoolPath { pool: P1, is_lost: true },
         set_ceph_login(P1),
+        add_nfs_pool("nas"),
+        adopt_image("data", P1),
     ];
     let number = |(at, command): (usize, Command)| Proposal {
         user: None,
@@ -748,6 +750,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
     let pool = Pool::local(PoolId(u64::MAX), NodeId(u64::MAX), &name, &path, u64::MAX);
     state.pools = (0..POOLS_MAX as u64).map(|id| (PoolId(u64::MAX - id), pool.clone())).collect();
     let replica = Replica {
+        adopted_image: None,
         pool: PoolId(u64::MAX),
         is_created: true,
         failure: Some("f".repeat(FAILURE_REASON_MAX)),

@@ -508,6 +508,10 @@ impl StateMachineProptestDriver {
             24 if action.one_in(4) => add_ceph_pool("ceph"),
             24 => add_pool(["fast", "slow"][usize::from(action.variant % 2)]),
             25 => Command::RemovePool { pool: PoolId(u64::from(action.variant % 8)) },
+            26 if action.one_in(5) => {
+                let shared = self.state.shared_pools().next().filter(|_| !action.one_in(3));
+                adopt_image(name, shared.map_or(pool, |shared| shared.id))
+            }
             26 => create_volume(name, &[pool, PoolId(1 + action.node % 4)][..1 + usize::from(action.variant % 2)]),
             27 => VolumeCommand::DeleteVolume { volume, expect }.into(),
             28 if action.one_in(4) => VolumeCommand::SetSerial { volume, serial: name.into() }.into(),

@@ -48,6 +48,8 @@ fn name_of_a_shared_pool_is_unique_in_the_cluster() {
     cluster.accept(N2, add_ceph_pool("ceph"));
     assert_eq!(cluster.refuse(N3, add_pool("ceph")), Refusal::NameTaken("ceph".into()));
     cluster.refuse_with(N2, add_ceph_pool("twin"), "is pool ceph already");
+    cluster.accept(N2, add_nfs_pool("nas"));
+    cluster.refuse_with(N2, add_nfs_pool("twin"), "nfs://192.0.2.7/vms?uid=107&gid=108 is pool nas already");
     cluster.refuse_with(N3, Command::AdoptPool { pool: PoolId(2), path: "/srv".into() }, "belongs to no node");
 }
 
@@ -114,4 +116,16 @@ fn replica_that_is_yet_to_be_created_leaves_a_failed_gateway() {
     assert_eq!(node_and_generation(&cluster), (N2, 2));
     cluster.refuse(N3, replica_created(R1));
     cluster.accept(N2, replica_created(R1));
+}
+
+#[test]
+fn image_is_adopted_once_and_only_in_a_shared_pool() {
+    let mut cluster = web_on_ceph();
+    cluster.accept(N1, add_pool("fast"));
+    cluster.refuse_with(N2, adopt_image("old", PoolId(2)), "n1:fast is not shared");
+
+    cluster.accept(N2, adopt_image("old", CEPH));
+
+    assert_eq!(cluster.state.volume_named("old").unwrap().has_booted, Some(true));
+    cluster.refuse_with(N3, adopt_image("twin", CEPH), "it is adopting vm-100-disk-0 already");
 }

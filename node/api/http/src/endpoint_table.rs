@@ -90,7 +90,7 @@ macro_rules! verbs {
             "Pools and volumes. A pool, and a replica in it, is called `NODE:POOL`."
             Storage: storage_verbs {
                 Viewer Read GET "/v1/pools" pools() -> Vec<PoolView>, "All pools";
-                Admin Create POST "/v1/pools" add_pool(): AddPool -> PoolView, "Add a directory, a device or a Ceph pool as a pool";
+                Admin Create POST "/v1/pools" add_pool(): AddPool -> PoolView, "Add a directory, a device, a Ceph pool or an NFS directory as a pool";
                 Admin SlowWrite POST "/v1/pools/{place}/login" set_pool_login(place): CephLogin -> PoolView, "Change the monitors, the user or the key of a pool on Ceph";
                 Admin Write DELETE "/v1/pools/{place}" remove_pool(place) -> PoolView, "Remove a pool that has no replicas";
                 Operator Create POST "/v1/volumes" create_volume(): CreateVolume -> VolumeView, "Create a volume";

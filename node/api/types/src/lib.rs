@@ -120,7 +120,7 @@ pub use operation::{
 };
 pub use peer_check::{HostMeasurement, LinkMeasurement, PeerCheckView, SyncMeasurement};
 pub use placement_explanation::{PlacementCandidateView, PlacementExplanationView, RECENT_EVENTS_MAX};
-pub use pool::{AddPool, CephLogin, PoolState, PoolView};
+pub use pool::{AddPool, CephLogin, PoolState, PoolView, is_shared_pool_url};
 pub use protection::{
     FailoverDrillRequest, LockstepCost, LockstepForecast, LockstepPreflight, MemoryVerifyProgressView, Protection,
     SecondaryCandidateView, SecondaryView, SetVmProtectionRequest, UnprotectedTimeView,
@@ -146,7 +146,7 @@ pub use single_sign_on::{
     SetOidcProvider, SingleSignOnView,
 };
 pub use snapshot::{CloneSnapshot, SnapshotCloneResultView, SnapshotMemberVolume, SnapshotRef, SnapshotView};
-pub use streamed_import::{ImportImage, ImportMachine, StreamedDisk};
+pub use streamed_import::{AdoptedImage, ImportImage, ImportMachine, StreamedDisk};
 pub use update_requests::{AcceptStaleReplicaRequest, GrowVm, RenameVolume, RestartVm, SetVolume};
 pub use usage_history::{Bottleneck, HistoryRange, UsageHistoryView, WaitCause};
 pub use vm::{

@@ -101,7 +101,7 @@ pub struct AddPool {
     /// Its name, unique on its node.
     pub name: String,
     /// Absolute path of the directory or device, without symbolic links: their targets could change. For a shared
-    /// pool, `rbd://POOL` or `rbd://POOL/NAMESPACE`.
+    /// pool, `rbd://POOL[/NAMESPACE]` or `nfs://SERVER[:PORT]/PATH[?uid=N&gid=N]`.
     pub path: String,
     /// Its node; by default the responding node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -109,6 +109,12 @@ pub struct AddPool {
     /// Required for a pool on Ceph.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ceph: Option<CephLogin>,
+}
+
+/// True if this path of a pool stands for shared storage.
+#[must_use]
+pub fn is_shared_pool_url(path: &str) -> bool {
+    path.starts_with("rbd://") || path.starts_with("nfs://")
 }
 
 /// The monitors of a Ceph cluster, and a user of it.

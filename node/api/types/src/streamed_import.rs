@@ -33,6 +33,19 @@ pub struct StreamedDisk {
     /// Its serial number in the guest; by default a new one.
     #[serde(default)]
     pub serial: Option<String>,
+    /// The disk is not sent, but adopted where it is. Its size is then that of the image. Only for administrators.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub adopt: Option<AdoptedImage>,
+}
+
+/// An RBD image or a raw file of another hypervisor. It is renamed, and is deleted with its volume from then on.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AdoptedImage {
+    /// The shared pool that it is in.
+    pub pool: String,
+    /// The name of the RBD image, or the path of the file from the pool's directory.
+    pub image: String,
 }
 
 /// Import a disk or an ISO as an image.

@@ -22,12 +22,21 @@ pub enum DisableableSafeguard {
     /// The count of a pool's failures, without which a guest continues on a replica that has lost writes (safety rule
     /// 12).
     PoolFailureCount,
+    /// The fence of shared storage, without which the late writes of a former gateway land (safety rule 39).
+    StorageFence,
 }
 
 impl DisableableSafeguard {
     /// All of them.
-    pub const ALL: [Self; 6] =
-        [Self::Fence, Self::Leases, Self::HeldOutput, Self::Undoing, Self::Generations, Self::PoolFailureCount];
+    pub const ALL: [Self; 7] = [
+        Self::Fence,
+        Self::Leases,
+        Self::HeldOutput,
+        Self::Undoing,
+        Self::Generations,
+        Self::PoolFailureCount,
+        Self::StorageFence,
+    ];
 
     /// Its name in the environment variable.
     #[must_use]
@@ -39,6 +48,7 @@ impl DisableableSafeguard {
             Self::Undoing => "undoing",
             Self::Generations => "generations",
             Self::PoolFailureCount => "pool-failure-count",
+            Self::StorageFence => "storage-fence",
         }
     }
 }

@@ -1,21 +1,17 @@
 //! A real Ceph for a lab: a monitor, a manager and OSDs on BlueStore, in a namespace of their own on the cluster network.
 
 use std::{
-    fs::{self, File},
+    fs,
     path::{Path, PathBuf},
-    process::{Command, Stdio},
-    time::{Duration, Instant},
+    process::Command,
 };
-
-use rustix::process::Signal;
 
 use crate::{
     error::LabError,
-    external_programs::{nft, run_with_input, spawn_error},
-    network,
-    partition::node_number,
+    external_programs::run_with_input,
     process_identity::PidWithStartTime,
-    resource_names::{self, CEPH, CEPH_ADDRESS, LabName, MARKER},
+    resource_names::{CEPH, CEPH_ADDRESS, LabName},
+    storage_host::{self, StorageHost},
 };
 
 /// The pool for the lab's volumes, in Ceph's terms.
@@ -26,26 +22,19 @@ const FSID: &str = "3f6b1c52-7d0e-4a19-b8c4-92e5d7a01f63";
 /// The programs, and Debian's packages with them.
 const PROGRAMS: [(&str, &str); 4] =
     [("ceph", "ceph-common"), ("ceph-mon", "ceph-mon"), ("ceph-mgr", "ceph-mgr"), ("ceph-osd", "ceph-osd")];
-const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A lab's Ceph. Its processes end with the lab.
 #[derive(Debug)]
 pub struct LabCeph {
-    lab: LabName,
-    dir: PathBuf,
+    host: StorageHost,
     osds: Vec<PidWithStartTime>,
 }
 
 impl LabCeph {
     /// Starts a Ceph whose pool keeps a copy on each OSD. It returns once the pool can be used.
     pub(crate) fn start(lab: &LabName, lab_dir: &Path, osds: u8) -> Result<Self, LabError> {
-        for (program, package) in PROGRAMS {
-            if Command::new(program).arg("--version").output().is_err() {
-                return Err(LabError::MissingProgram { program: program.into(), package });
-            }
-        }
-        let mut ceph = Self { lab: lab.clone(), dir: lab_dir.join(CEPH), osds: Vec::new() };
-        network::add_server(lab, CEPH, CEPH_ADDRESS)?;
+        let host = StorageHost::create(lab, lab_dir, (CEPH, CEPH_ADDRESS), &PROGRAMS)?;
+        let mut ceph = Self { host, osds: Vec::new() };
         ceph.write_configuration(osds)?;
         ceph.write_keys(osds)?;
 
@@ -69,13 +58,13 @@ impl LabCeph {
     /// Its `ceph.conf`.
     #[must_use]
     pub fn conf(&self) -> PathBuf {
-        self.dir.join("ceph.conf")
+        self.host.dir.join("ceph.conf")
     }
 
     /// The keyring of `client.pollux`, which has `profile rbd` and no more.
     #[must_use]
     pub fn keyring(&self) -> PathBuf {
-        self.dir.join("pollux.keyring")
+        self.host.dir.join("pollux.keyring")
     }
 
     /// Runs one of Ceph's programs as the administrator, and returns its output. Spaces separate the arguments.
@@ -91,9 +80,7 @@ impl LabCeph {
     /// # Errors
     /// It does not exit.
     pub fn kill_osd(&self, id: usize) -> Result<(), LabError> {
-        let osd = self.osds[id];
-        osd.signal(Signal::KILL);
-        if osd.wait(Instant::now() + KILL_TIMEOUT) { Ok(()) } else { Err(LabError::Unkillable(vec![osd.pid])) }
+        storage_host::kill(self.osds[id])
     }
 
     /// Starts an OSD again.
@@ -110,22 +97,11 @@ impl LabCeph {
     /// # Errors
     /// The kernel refuses.
     pub fn cut_off(&self, nodes: &[&str]) -> Result<(), LabError> {
-        let mut rules = String::new();
-        for address in nodes.iter().filter_map(|node| node_number(node)).map(resource_names::address) {
-            let address = address.ip();
-            rules += &format!("add rule inet pollux_lab arriving ip saddr {address} drop\n");
-            rules += &format!("add rule inet pollux_lab leaving ip daddr {address} drop\n");
-        }
-        let script = format!(
-            "table inet pollux_lab\ndelete table inet pollux_lab\ntable inet pollux_lab\n\
-             add chain inet pollux_lab arriving {{ type filter hook input priority 0; }}\n\
-             add chain inet pollux_lab leaving {{ type filter hook output priority 0; }}\n{rules}"
-        );
-        nft(&self.lab.namespace(CEPH), &script)
+        self.host.cut_off(nodes)
     }
 
     fn write_configuration(&self, osds: u8) -> Result<(), LabError> {
-        let dir = self.dir.display();
+        let dir = self.host.dir.display();
         let configuration = format!(
             "[global]
 fsid = {FSID}
@@ -158,7 +134,7 @@ bluestore block size = {OSD_BYTES}
 "
         );
         let daemons = ["mon".to_owned(), "mgr".to_owned()].into_iter().chain((0..osds).map(|id| format!("osd-{id}")));
-        for directory in daemons.map(|name| self.dir.join(name)) {
+        for directory in daemons.map(|name| self.host.dir.join(name)) {
             fs::create_dir_all(&directory).map_err(LabError::io(format!("creating {}", directory.display())))?;
         }
         fs::write(self.conf(), configuration).map_err(LabError::io("writing ceph.conf"))
@@ -188,24 +164,14 @@ bluestore block size = {OSD_BYTES}
     }
 
     fn spawn(&self, line: &str) -> Result<PidWithStartTime, LabError> {
-        let log = File::options().create(true).append(true).open(self.dir.join("ceph.log"));
-        let log = log.map_err(LabError::io("opening ceph.log"))?;
-        let mut command = self.command(&format!("setsid {line}"));
-        let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn();
-        // `ip netns exec` and `setsid` both exec their command, so this is the daemon's PID.
-        let child = child.map_err(|error| spawn_error(&command, error))?;
-        let process = i32::try_from(child.id()).ok().and_then(PidWithStartTime::from_pid);
-        process.ok_or_else(|| LabError::Command {
-            command: line.into(),
-            status: "exited".into(),
-            stderr: String::new(),
-        })
+        self.host.spawn(&mut self.command(&format!("setsid {line}")))
     }
 
-    fn command(&self, line: &str) -> Command {
-        let mut command = Command::new("ip");
-        command.args(["netns", "exec", &self.lab.namespace(CEPH)]).args(line.split(' '));
-        command.current_dir(&self.dir).env("CEPH_CONF", self.conf()).env(MARKER, self.lab.as_str());
+    /// One of Ceph's programs, as the administrator. Spaces separate the arguments.
+    #[must_use]
+    pub fn command(&self, line: &str) -> Command {
+        let mut command = self.host.command(line);
+        command.env("CEPH_CONF", self.conf());
         command
     }
 }

@@ -20,6 +20,7 @@ use crate::{
     host_commands::LabNamespaceHost,
     lock::LabLock,
     network,
+    nfs::LabNfs,
     partition::{LabLinkSelector, LabPort, LinkCut, node_number},
     process_identity::{self, LabDaemonState, PidWithStartTime},
     resource_names::{self, CLIENTS, LabName, NODES_MAX, names},
@@ -187,6 +188,15 @@ impl Lab {
     pub fn start_ceph(&self, osds: u8) -> Result<LabCeph, LabError> {
         let _lock = LabLock::acquire(&self.name)?;
         LabCeph::start(&self.name, &self.dir, osds)
+    }
+
+    /// Starts an NFS server on the cluster network. A lab can have one.
+    ///
+    /// # Errors
+    /// NFS-Ganesha is not installed, or a step fails.
+    pub fn start_nfs(&self) -> Result<LabNfs, LabError> {
+        let _lock = LabLock::acquire(&self.name)?;
+        LabNfs::start(&self.name, &self.dir)
     }
 
     /// Cuts links of the cluster network, but not of the guests' network. Idempotent.

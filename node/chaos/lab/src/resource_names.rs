@@ -26,6 +26,9 @@ pub(crate) const CLIENTS: &str = "lan";
 /// The namespace of a lab's Ceph, and its address on the cluster network.
 pub(crate) const CEPH: &str = "ceph";
 pub(crate) const CEPH_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 250);
+/// The same for its NFS server.
+pub(crate) const NFS: &str = "nfs";
+pub(crate) const NFS_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 251);
 /// The namespace that holds the two switches.
 pub(crate) const SWITCH: &str = "sw";
 /// Directory in which labs are found by name: each is a directory, or a link to one.

@@ -160,7 +160,7 @@ impl LabState {
             if crate::partition::node_number(name).is_some() {
                 unmount_pools(&path)?;
                 fs::remove_dir_all(&path).map_err(failed(&path))?;
-            } else if name == crate::resource_names::CEPH {
+            } else if STORAGE_HOSTS.contains(&name) {
                 fs::remove_dir_all(&path).map_err(failed(&path))?;
             } else if name.starts_with("lab.") {
                 fs::remove_file(&path).map_err(failed(&path))?;
@@ -176,13 +176,15 @@ impl LabState {
     }
 }
 
-/// True if `mount_point` is in the directory of the lab's Ceph, or in that of a node but not among its pools.
+const STORAGE_HOSTS: [&str; 2] = [crate::resource_names::CEPH, crate::resource_names::NFS];
+
+/// True if `mount_point` is in the directory of a storage server, or in that of a node but not among its pools.
 fn is_foreign_mount(lab_dir: &Path, mount_point: &Path) -> bool {
     let Ok(inside) = mount_point.strip_prefix(lab_dir) else { return false };
     let mut parts = inside.components().map(|part| part.as_os_str());
     let Some(node) = parts.next().and_then(|part| part.to_str()) else { return false };
     let is_pool = parts.next().is_some_and(|part| part == "pools");
-    node == crate::resource_names::CEPH || (crate::partition::node_number(node).is_some() && !is_pool)
+    STORAGE_HOSTS.contains(&node) || (crate::partition::node_number(node).is_some() && !is_pool)
 }
 
 /// Unmounts the devices that a daemon has mounted as its pools, and could not unmount because it was killed.

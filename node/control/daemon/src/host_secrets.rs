@@ -71,7 +71,7 @@ pub(crate) async fn fetch(service: &HostSecretService, id: SecretsId) -> Result<
 fn needed(state: &ClusterState) -> BTreeSet<SecretsId> {
     let of_channels = state.notifications.channels.values().filter_map(|channel| channel.secret);
     let of_provider = state.access.single_sign_on.as_ref().and_then(|settings| settings.provider.stored_secret);
-    let of_pools = state.pools.values().filter_map(|pool| Some(pool.ceph.as_ref()?.key));
+    let of_pools = state.pools.values().filter_map(|pool| Some(pool.storage.as_ref()?.as_ceph()?.key));
     of_channels.chain(of_provider).chain(of_pools).collect()
 }
 

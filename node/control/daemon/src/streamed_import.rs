@@ -57,7 +57,7 @@ impl TransferService {
                 .hint("choose another name, or delete it first; the VMs that were made from it do not need it"));
         }
 
-        let disks = vec![(volume.clone(), StreamedDisk { size_bytes, serial: None })];
+        let disks = vec![(volume.clone(), StreamedDisk { size_bytes, serial: None, adopt: None })];
         let volumes = self.streamed_volumes(&state, disks, &pools, None).await?;
         let mut simulated = Box::pin(self.creation.plan_volumes(&state, &volumes)).await?;
 
@@ -123,10 +123,16 @@ impl TransferService {
             return Err(refusal_error(&Refusal::LevelTooLow { needed: IMPORTS_SINCE, cluster: state.level }));
         }
 
-        let pool_names = self.volumes.pools_or_default(pools, node).await?;
+        let has_streams = disks.iter().any(|(_, disk)| disk.adopt.is_none());
+        let pool_names = if has_streams { self.volumes.pools_or_default(pools, node).await? } else { Vec::new() };
         let pools = find_pool_ids(state, &pool_names)?;
         let mut volumes = Vec::new();
-        for (name, StreamedDisk { size_bytes, serial }) in disks {
+        for (name, StreamedDisk { size_bytes, serial, adopt }) in disks {
+            if let Some(image) = adopt {
+                let planned = Box::pin(self.creation.plan_adoption(state, name, image)).await?;
+                volumes.extend(planned.map(|volume| NewVolume { serial, ..volume }));
+                continue;
+            }
             let size = size_bytes.max(*VOLUME_BYTES.start());
             let source = NewVolumeSource::Stream { bytes: size_bytes };
             volumes.push(NewVolume { name, size, pools: pools.clone(), serial, source });

@@ -110,6 +110,10 @@ pub(crate) struct LabUpArgs {
     /// Also start a Ceph with one OSD, and add it as the default pool, `ceph`. Needs ceph-mon, ceph-mgr and ceph-osd.
     #[arg(long)]
     ceph: bool,
+    /// Also start an NFS server, and add it as the pool `nfs`, which is the default unless there is Ceph. Needs
+    /// nfs-ganesha-vfs.
+    #[arg(long)]
+    nfs: bool,
 }
 
 /// Arguments of `lab exec`.
@@ -218,9 +222,8 @@ fn up(format: OutputFormat, verb: LabUpArgs) -> Result<(), CliError> {
     let daemon = LabDaemonProgram::Pollux(program.clone());
     let config = LabConfig { name: verb.lab.name, nodes: verb.nodes, links: verb.links, daemon, dir: verb.dir };
     let lab = Lab::up(&config)?;
-    if verb.ceph
-        && let Err(error) = add_ceph(&lab)
-    {
+    let added = if verb.nfs { add_nfs(&lab) } else { Ok(()) };
+    if let Err(error) = added.and_then(|()| if verb.ceph { add_ceph(&lab) } else { Ok(()) }) {
         Lab::down(lab.name())?;
         return Err(error);
     }
@@ -236,13 +239,24 @@ fn add_ceph(lab: &Lab) -> Result<(), CliError> {
     let url = format!("rbd://{}", pollux_lab::CEPH_POOL);
     let conf = format!("--conf={}", ceph.conf().display());
     let keyring = format!("--keyring={}", ceph.keyring().display());
+    add_default_pool(lab, "ceph", &[&url, &conf, &keyring])
+}
+
+fn add_nfs(lab: &Lab) -> Result<(), CliError> {
+    add_default_pool(lab, "nfs", &[&lab.start_nfs()?.url()])
+}
+
+fn add_default_pool(lab: &Lab, name: &str, arguments: &[&str]) -> Result<(), CliError> {
     let program = program()?.display().to_string();
-    let add = [&program, "pool", "add", "ceph", &url, &conf, &keyring];
-    let make_default = [&program, "cluster", "set", "--default-pool", "ceph"];
+    let add = [&[&program, "pool", "add", name], arguments].concat();
+    let make_default = [&program, "cluster", "set", "--default-pool", name];
     for command in [&add[..], &make_default] {
         let output = lab.host("n1")?.exec(command)?;
         if output.code != Some(0) {
-            return Err(CliError::new(CliExit::Failed, format!("cannot add the lab's Ceph: {}", output.stderr.trim())));
+            return Err(CliError::new(
+                CliExit::Failed,
+                format!("cannot add the pool {name}: {}", output.stderr.trim()),
+            ));
         }
     }
     Ok(())

@@ -1,11 +1,11 @@
-//! `pollux pool`: the directories, block devices and Ceph pools that hold the replicas of volumes.
+//! `pollux pool`: the directories, block devices and shared storage that hold the replicas of volumes.
 
 mod ceph_files;
 
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use pollux_api::{AddPool, PoolState, PoolView};
+use pollux_api::{AddPool, PoolState, PoolView, is_shared_pool_url};
 use pollux_display::natural_order::naturally_sorted;
 
 use self::ceph_files::CephArgs;
@@ -22,6 +22,7 @@ const EXAMPLES: &str = "Examples:
   pollux pool add n2:fast /srv/fast           # on n2
   pollux pool add n2:fast /dev/disk/by-id/nvme-SAMSUNG_MZ_S4X9  # a whole device
   pollux pool add ceph rbd://vms --conf ceph.conf --keyring pollux.keyring
+  pollux pool add nas nfs://10.0.5.2/tank/vms
   pollux volume create data --size 10G --pool n1:fast --pool n2:fast
 
 A pool is a directory on ext4, XFS or btrfs, used for nothing else. If it has a file system of its own, mount that \
@@ -30,13 +31,14 @@ first. A marker file, .pollux-pool, ensures that an empty mount point is never m
 An empty block device gets an XFS file system, and the node's daemon mounts it. Give a device name that is the same \
 after a reboot. A device that was a pool before keeps its content.
 
-A pool on Ceph is shared: it belongs to no node, and every host can run its VMs. The hosts need librbd. Before the \
-pool is added, two of them prove that Ceph refuses the writes of a host that was fenced.";
+A pool on Ceph or NFS is shared: it belongs to no node, and every host can run its VMs. Ceph needs librbd on the \
+hosts; NFS needs version 4.1 or 4.2 on the server, and no mount. Before the pool is added, two hosts prove that the \
+storage refuses the writes of a host that was fenced.";
 
 /// Pool commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum PoolSubcommand {
-    /// Add a directory or a whole block device of a node as a pool, or a pool of Ceph for all nodes.
+    /// Add a directory or a whole block device of a node as a pool, or Ceph or NFS storage for all nodes.
     #[command(after_help = EXAMPLES)]
     Add(AddPoolArgs),
     /// List all pools with their size, free and used space, and faults.
@@ -64,7 +66,8 @@ pub(crate) struct AddPoolArgs {
     /// is this node.
     #[arg(value_name = "[NODE:]NAME")]
     name: String,
-    /// Absolute path of the directory or block device on that node, or rbd://POOL[/NAMESPACE].
+    /// Absolute path of the directory or block device on that node, `rbd://POOL[/NAMESPACE]`, or
+    /// `nfs://SERVER[:PORT]/PATH[?uid=N&gid=N]`.
     path: PathBuf,
     #[command(flatten)]
     ceph: CephArgs,
@@ -92,7 +95,7 @@ pub(crate) async fn run(context: &CliContext, verb: PoolSubcommand) -> Result<()
 
 async fn add(context: &CliContext, verb: AddPoolArgs) -> Result<(), CliError> {
     let client = &context.client;
-    if client.is_remote() && !verb.name.contains(':') && ceph_url(&verb).is_none() {
+    if client.is_remote() && !verb.name.contains(':') && shared_url(&verb).is_none() {
         let hint = format!("name the node: NODE:{}", verb.name);
         return Err(CliError::usage("with --cluster any node may answer").hint(hint));
     }
@@ -114,22 +117,36 @@ fn storage_of(pool: &PoolView) -> String {
     if pool.is_shared { pool.path.clone() } else { format!("{} on {}", pool.path, pool.node) }
 }
 
-fn ceph_url(verb: &AddPoolArgs) -> Option<String> {
-    verb.path.to_str().filter(|path| path.starts_with("rbd://")).map(str::to_owned)
+fn shared_url(verb: &AddPoolArgs) -> Option<String> {
+    verb.path.to_str().filter(|path| is_shared_pool_url(path)).map(str::to_owned)
 }
 
 fn request(verb: AddPoolArgs) -> Result<AddPool, CliError> {
-    let ceph_url = ceph_url(&verb);
+    let shared_url = shared_url(&verb);
     let (node, name) = match verb.name.split_once(':') {
         Some((node, name)) => (Some(node.to_owned()), name.to_owned()),
         None => (None, verb.name),
     };
-    if let Some(path) = ceph_url {
-        return Ok(AddPool { name, path, node, ceph: Some(verb.ceph.login()?) });
+    let text = verb.path.to_string_lossy();
+    let is_ceph = text.starts_with("rbd://");
+    if !is_ceph && verb.ceph != CephArgs::default() {
+        return Err(CliError::usage(format!("{text} is not the URL of a Ceph pool"))
+            .hint("write rbd://POOL, or leave the options for Ceph out"));
     }
-    if verb.ceph != CephArgs::default() || (verb.path.is_relative() && verb.path.to_string_lossy().contains("://")) {
-        return Err(CliError::usage(format!("{} is not the URL of a Ceph pool", verb.path.display()))
-            .hint("write rbd://POOL; other shared storage is not supported"));
+    if let Some(path) = shared_url {
+        let ceph = if is_ceph { Some(verb.ceph.login()?) } else { None };
+        return Ok(AddPool { name, path, node, ceph });
+    }
+    if verb.path.is_relative()
+        && !verb.path.exists()
+        && let Some((server, path)) = text.split_once(":/")
+    {
+        let hint = if path.starts_with('/') {
+            "shared pools are rbd://POOL and nfs://SERVER/PATH; other shared storage is not supported".to_owned()
+        } else {
+            format!("for NFS, write nfs://{server}/{path}")
+        };
+        return Err(CliError::usage(format!("{text} is neither a path nor the URL of a pool")).hint(hint));
     }
     // The working directory is only meaningful on this host.
     if verb.path.is_relative() && node.is_some() {
@@ -209,6 +226,10 @@ mod tests {
             AddPool { name: "fast".into(), path: "/srv/fast".into(), node: Some("n2".into()), ceph: None }
         );
         assert_eq!(add("fast", "/srv/fast").unwrap().node, None);
+        assert_eq!(add("nas", "nfs://nas/vms").unwrap().path, "nfs://nas/vms");
+        for wrong in ["nas:/vms", "iscsi://nas/1"] {
+            assert_eq!(add("nas", wrong).unwrap_err().exit, crate::exit::CliExit::Usage, "{wrong}");
+        }
         assert!(add("fast", "fast").unwrap().path.ends_with("/fast"), "relative to the working directory");
         assert_eq!(add("n2:fast", "fast").unwrap_err().exit, crate::exit::CliExit::Usage);
     }

@@ -68,6 +68,11 @@ pub async fn send_disks<E: From<ApiError>>(
     disks: &[Option<OpenDisk>],
     ended: impl Future<Output = Result<ImportExportJobView, E>>,
 ) -> Result<ImportExportJobView, E> {
+    if disks.is_empty() {
+        // The job waits for no content.
+        let ended_job = ended.await?;
+        return ended_job.error.clone().map_or(Ok(ended_job), |error| Err(error.into()));
+    }
     let (sender, content) = DiskStreamSender::new();
     let reading = async move {
         for disk in disks {

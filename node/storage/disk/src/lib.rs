@@ -19,6 +19,7 @@ mod engine;
 mod faults;
 pub mod nbd;
 mod replica;
+mod sidecar_kind;
 mod zero_detection;
 
 #[cfg(feature = "fuzzing")]
@@ -36,4 +37,5 @@ pub use replica::{
     ReplicaCreateError, ReplicaDeleteError, ReplicaFileInfo, ReplicaGrowError, ReplicaOpenError, VOLUME_BYTES_MAX,
     is_full,
 };
+pub use sidecar_kind::SidecarKind;
 pub use zero_detection::all_zero;

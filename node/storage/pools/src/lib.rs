@@ -85,7 +85,8 @@ pub use block_device_pools::PoolDeviceError;
 pub use clones::ReplicaCloneError;
 pub use idle_volume_hold::{HeldIdleVolume, VolumeHoldError};
 pub use local_pools::PoolOpenError;
-pub use pollux_rbd::{RbdError, run_worker as run_rbd_worker};
+pub use pollux_nfs::NfsError;
+pub use pollux_rbd::run_worker as run_rbd_worker;
 pub use restore::RestoreSource;
 pub use scrub::{ReplicaComparisonSummary, ReplicaMismatchSummary, ScrubSettings};
 pub use shared::{FenceTest, PoolKeySource, RBD_WORKER_ARGUMENT, SharedPoolError};
@@ -129,7 +130,7 @@ struct NodeStorageInner {
     registry: ReplicaRegistry,
     engine: IoEngineKind,
     pools: Arc<LocalPools>,
-    ceph: shared::CephClient,
+    shared_clients: shared::ClientCache,
     gateways: shared::Gateways,
     probes: shared::PoolProbes,
     minter: IdGenerator,
@@ -229,7 +230,7 @@ impl NodeStorage {
                 mounts_dir,
                 PoolFailureCounts::new(failure_counts_dir),
             )),
-            ceph: shared::CephClient::new(program, pool_keys),
+            shared_clients: shared::ClientCache::new(me.node, program, pool_keys),
             gateways: shared::Gateways::default(),
             probes: shared::PoolProbes::default(),
             cluster,

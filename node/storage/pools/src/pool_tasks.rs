@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use pollux_state::{changes::Baseline, id::PoolId, shared_pool::CephPool, volume::Pool};
+use pollux_state::{changes::Baseline, id::PoolId, shared_pool::SharedStorage, volume::Pool};
 
 use super::NodeStorage;
 
@@ -45,8 +45,8 @@ impl NodeStorage {
         }
     }
 
-    async fn login_changed(&self, pool: PoolId, ceph: &CephPool) {
-        let has_changed = |pool: &Pool| pool.ceph.as_deref() != Some(ceph);
+    async fn login_changed(&self, pool: PoolId, storage: &SharedStorage) {
+        let has_changed = |pool: &Pool| pool.storage.as_deref() != Some(storage);
         // It fails only when the daemon stops.
         let _ =
             self.inner.consensus.watch().wait_for(|view| view.state.pools.get(&pool).is_some_and(has_changed)).await;
@@ -54,12 +54,12 @@ impl NodeStorage {
 
     async fn run_pool_task(&self, record: Pool) -> PoolId {
         let pool = record.id;
-        if let Some(ceph) = &record.ceph {
+        if let Some(storage) = &record.storage {
             tokio::select! {
-                () = self.sweep_shared_pool(&record, ceph) => {}
-                () = self.probe_shared_pool(pool, ceph) => {}
+                () = self.sweep_shared_pool(&record, storage) => {}
+                () = self.probe_shared_pool(pool, storage) => {}
                 // The task is started again.
-                () = self.login_changed(pool, ceph) => {}
+                () = self.login_changed(pool, storage) => {}
             }
             self.inner.probes.forget(pool);
             return pool;

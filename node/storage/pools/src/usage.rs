@@ -73,6 +73,11 @@ pub struct PoolCapacity {
 }
 
 impl PoolCapacity {
+    /// `used` includes the other users of the storage.
+    pub(crate) fn of_shared_pool(used: u64, free: u64) -> Self {
+        Self { size: used.saturating_add(free), free, used, ..Self::default() }
+    }
+
     /// True if there is no space for new data.
     #[must_use]
     pub fn is_full(&self) -> bool {

@@ -15,6 +15,8 @@ pub struct CephAccess {
     pub pool: String,
     /// The RADOS namespace; empty for the default one.
     pub namespace: String,
+    /// A negative control, which only tests set: a former gateway loses its lock, but is not blocklisted.
+    pub is_unfenced: bool,
 }
 
 /// A user's secret, in Base64. It reaches a worker through its socket, and is never printed.

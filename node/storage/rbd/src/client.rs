@@ -10,6 +10,7 @@ use std::{
     },
 };
 
+use pollux_disk::SidecarKind;
 use pollux_gateway::GatewayClaim;
 use rustix::net::sockopt;
 use tokio::{
@@ -23,7 +24,7 @@ use zerocopy::IntoBytes as _;
 use crate::{
     access::CephAccess,
     control_protocol::{
-        self, CephPoolSpace, ControlReply, ControlRequest, ControlResult, MessageHeader, SIDECAR_BYTES_MAX, Sidecar,
+        self, CephPoolSpace, ControlReply, ControlRequest, ControlResult, MessageHeader, SIDECAR_BYTES_MAX,
     },
     error::RbdError,
     replica::RbdReplica,
@@ -138,6 +139,22 @@ impl RbdWorker {
         self.channel.call(ControlRequest::Create { image: image.to_owned(), size }, &[]).await.map(drop)
     }
 
+    /// Checks that another program's image can be adopted, and that nobody has it open. Returns its size in bytes.
+    ///
+    /// # Errors
+    /// See [`RbdError`].
+    pub async fn inspect(&self, image: &str) -> Result<u64, RbdError> {
+        self.channel.call_for_size(ControlRequest::Inspect { image: image.to_owned() }).await
+    }
+
+    /// Repeats [`Self::inspect`], turns the image's object map off, and renames it. Does nothing if `to` exists.
+    ///
+    /// # Errors
+    /// See [`RbdError`].
+    pub async fn adopt(&self, from: &str, to: &str) -> Result<(), RbdError> {
+        self.channel.call(ControlRequest::Adopt { from: from.to_owned(), to: to.to_owned() }, &[]).await.map(drop)
+    }
+
     /// Becomes the gateway of an image. No earlier gateway can change what is read or written from here on.
     ///
     /// # Errors
@@ -172,7 +189,7 @@ impl RbdControl {
     ///
     /// # Errors
     /// See [`RbdError`].
-    pub async fn read_sidecar(&self, sidecar: Sidecar) -> Result<Option<Vec<u8>>, RbdError> {
+    pub async fn read_sidecar(&self, sidecar: SidecarKind) -> Result<Option<Vec<u8>>, RbdError> {
         let (reply, data) = self.channel.call(ControlRequest::ReadSidecar(sidecar), &[]).await?;
         Ok(if reply == ControlReply::NoSidecar { None } else { Some(data) })
     }
@@ -181,7 +198,7 @@ impl RbdControl {
     ///
     /// # Errors
     /// See [`RbdError`].
-    pub async fn write_sidecar(&self, sidecar: Sidecar, offset: usize, data: &[u8]) -> Result<(), RbdError> {
+    pub async fn write_sidecar(&self, sidecar: SidecarKind, offset: usize, data: &[u8]) -> Result<(), RbdError> {
         self.channel.call(ControlRequest::WriteSidecar { sidecar, offset }, data).await.map(drop)
     }
 
@@ -189,7 +206,7 @@ impl RbdControl {
     ///
     /// # Errors
     /// See [`RbdError`].
-    pub async fn replace_sidecar(&self, sidecar: Sidecar, data: &[u8]) -> Result<(), RbdError> {
+    pub async fn replace_sidecar(&self, sidecar: SidecarKind, data: &[u8]) -> Result<(), RbdError> {
         self.channel.call(ControlRequest::ReplaceSidecar(sidecar), data).await.map(drop)
     }
 
@@ -197,7 +214,7 @@ impl RbdControl {
     ///
     /// # Errors
     /// See [`RbdError`].
-    pub async fn remove_sidecar(&self, sidecar: Sidecar) -> Result<(), RbdError> {
+    pub async fn remove_sidecar(&self, sidecar: SidecarKind) -> Result<(), RbdError> {
         self.channel.call(ControlRequest::RemoveSidecar(sidecar), &[]).await.map(drop)
     }
 

@@ -3,6 +3,7 @@
 
 use std::io;
 
+use pollux_disk::SidecarKind;
 use pollux_gateway::GatewayClaim;
 use pollux_wire::{cbor_record, limits::EncodedSizeLimit};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -12,15 +13,6 @@ use crate::{access::CephAccess, error::RbdError};
 
 /// The largest sidecar, in bytes: an undo journal.
 pub(crate) const SIDECAR_BYTES_MAX: usize = 512 << 20;
-
-/// A file that belongs to a replica, and that only its gateway uses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Sidecar {
-    /// See safety rule 14.
-    ActivityLog,
-    /// See safety rule 13.
-    UndoJournal,
-}
 
 /// The space of a Ceph pool, in bytes of data before replication. It lags by some seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,12 +30,14 @@ pub(crate) enum ControlRequest {
     List,
     FindHolder { image: String },
     Create { image: String, size: u64 },
+    Inspect { image: String },
+    Adopt { from: String, to: String },
     Open { image: String, claim: GatewayClaim },
     Grow { size: u64 },
-    ReadSidecar(Sidecar),
-    WriteSidecar { sidecar: Sidecar, offset: usize },
-    ReplaceSidecar(Sidecar),
-    RemoveSidecar(Sidecar),
+    ReadSidecar(SidecarKind),
+    WriteSidecar { sidecar: SidecarKind, offset: usize },
+    ReplaceSidecar(SidecarKind),
+    RemoveSidecar(SidecarKind),
     Release,
     Delete,
 }

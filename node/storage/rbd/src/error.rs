@@ -37,6 +37,12 @@ pub enum RbdError {
     /// Another program has the image, or had it when it died.
     #[error("the Ceph client {0} has locked the image; stop that client, or if it is dead, run `rbd lock remove`")]
     ForeignLock(ClientAddress),
+    /// Another program has the image open.
+    #[error("the Ceph client {0} has the image open; shut its VM down, or unmap the image")]
+    InUse(String),
+    /// An image that is to be adopted has snapshots.
+    #[error("the image has snapshots; delete them first, in the old VM or with `rbd snap purge`")]
+    HasSnapshots,
     /// Another worker has fenced this one.
     #[error("Ceph has blocklisted this client")]
     Blocklisted,

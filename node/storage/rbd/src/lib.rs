@@ -24,7 +24,7 @@ mod worker;
 
 pub use access::{CephAccess, CephKey};
 pub use client::{RbdControl, RbdWorker};
-pub use control_protocol::{CephPoolSpace, Sidecar};
+pub use control_protocol::CephPoolSpace;
 pub use error::RbdError;
 pub use replica::RbdReplica;
 pub use worker::run_worker;

@@ -8,7 +8,7 @@ mod library;
 mod rados;
 
 pub(crate) use self::{
-    image::Image,
+    image::{Image, OBJECT_MAP},
     library::CephLibrary,
     rados::{CephConnection, RadosPool},
 };

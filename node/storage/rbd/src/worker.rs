@@ -3,6 +3,7 @@
 //! Its standard input is the control socket, and its standard output the I/O socket. Their threads may hang
 //! in Ceph's libraries. So the main thread only waits for the daemon to go, and then ends the process.
 
+mod adoption;
 mod blocklist;
 mod connection;
 mod fence;

@@ -52,6 +52,7 @@ impl TestCeph {
             key: CephKey(String::new()),
             pool: "vms".into(),
             namespace: String::new(),
+            is_unfenced: false,
         };
         let mut ceph = Self { directory: tempfile::tempdir().unwrap(), daemons: Vec::new(), access };
         ceph.run("ip link set lo up");

@@ -3,8 +3,8 @@
 use std::future::poll_fn;
 
 use bytes::Bytes;
-use pollux_disk::{BlockBackend as _, DiskError, DiskOp, DiskOpTag, ReadSegment, perform};
-use pollux_rbd::{RbdError, Sidecar};
+use pollux_disk::{BlockBackend as _, DiskError, DiskOp, DiskOpTag, ReadSegment, SidecarKind, perform};
+use pollux_rbd::RbdError;
 use rustix::process::Signal;
 
 use crate::ceph::{BLOCK, IMAGE, SIZE, TIMEOUT, TestCeph, signal, wait_until};
@@ -97,7 +97,7 @@ async fn image_grows_frees_trimmed_space_and_leaves_nothing_behind() {
     assert_eq!(objects("rbd_data."), 0);
     assert_eq!(pollux_disk::read(&mut gateway.replica, SIZE, 4096).await.unwrap(), [ReadSegment::Zeroes(4096)]);
 
-    gateway.control.replace_sidecar(Sidecar::UndoJournal, b"undo").await.unwrap();
+    gateway.control.replace_sidecar(SidecarKind::UndoJournal, b"undo").await.unwrap();
     gateway.control.delete().await.unwrap();
     assert_eq!((ceph.run("rbd ls vms"), objects("pollux.")), (String::new(), 0));
     assert_eq!(ceph.try_open(1).await.err(), Some(RbdError::NoSuchImage));
@@ -108,7 +108,7 @@ async fn image_grows_frees_trimmed_space_and_leaves_nothing_behind() {
 async fn sidecar_is_the_old_or_the_new_one_after_a_crash() {
     let ceph = TestCeph::start().await;
     let mut rng = fastrand::Rng::with_seed(2);
-    let log = Sidecar::ActivityLog;
+    let log = SidecarKind::ActivityLog;
     let mut gateway = ceph.open(1).await;
     assert_eq!(gateway.control.read_sidecar(log).await, Ok(None));
 
@@ -170,12 +170,12 @@ async fn image_that_cannot_be_deleted_stays_whole() {
     let ceph = TestCeph::start().await;
     ceph.run(&format!("rbd snap create vms/{IMAGE}@kept"));
     let gateway = ceph.open(1).await;
-    gateway.control.replace_sidecar(Sidecar::ActivityLog, b"log").await.unwrap();
+    gateway.control.replace_sidecar(SidecarKind::ActivityLog, b"log").await.unwrap();
 
     gateway.control.delete().await.unwrap_err();
 
     let gateway = ceph.open(1).await;
-    assert_eq!(gateway.control.read_sidecar(Sidecar::ActivityLog).await, Ok(Some(b"log".to_vec())));
+    assert_eq!(gateway.control.read_sidecar(SidecarKind::ActivityLog).await, Ok(Some(b"log".to_vec())));
 }
 
 #[tokio::test]

@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, fs, future::poll_fn};
 
 use futures::future::join_all;
-use pollux_disk::{BlockBackend as _, DiskError, DiskOpOutput, DiskOpTag};
-use pollux_rbd::{RbdError, Sidecar};
+use pollux_disk::{BlockBackend as _, DiskError, DiskOpOutput, DiskOpTag, SidecarKind};
+use pollux_rbd::RbdError;
 use rustix::{io::Errno, process::Signal};
 
 use crate::ceph::{Gateway, IMAGE, TestCeph, claim, signal, wait_until, write_of};
@@ -77,7 +77,7 @@ async fn ceph_refuses_the_late_write_of_a_hung_gateway() {
     let refusal = end_write(&mut old).await.unwrap_err();
     assert!(matches!(refusal, DiskError::Io { source: Errno::SHUTDOWN, .. }), "{refusal}");
     assert!(old.replica.is_lost());
-    assert_eq!(old.control.replace_sidecar(Sidecar::ActivityLog, b"A").await, Err(RbdError::Blocklisted));
+    assert_eq!(old.control.replace_sidecar(SidecarKind::ActivityLog, b"A").await, Err(RbdError::Blocklisted));
     assert_eq!(new.letter().await, 'B');
     let [(_, until)] = &ceph.blocklist()[..] else { panic!("one client is blocklisted") };
     let this_year: u32 = ceph.run("date +%Y").trim().parse().unwrap();

@@ -3,6 +3,7 @@
 //! The format is recognised by the content. Names have no letter case. Whatever is neither carried over nor known to be
 //! harmless is [reported](setting_rules).
 
+mod disk_places;
 mod libvirt;
 mod ovf;
 mod proxmox;
@@ -127,6 +128,8 @@ pub enum DiskContent {
     File(String),
     /// A volume of the hypervisor's storage.
     Volume(StorageVolume),
+    /// An image in Ceph. Its pool includes the namespace, as `POOL/NAMESPACE`.
+    Rbd { pool: String, image: String },
     /// It cannot be read, for this reason.
     Unavailable(String),
 }
@@ -193,7 +196,7 @@ impl SourceDisk {
     pub(crate) fn file_name(&self) -> Option<String> {
         match &self.content {
             DiskContent::File(name) | DiskContent::Volume(StorageVolume { name, .. }) => Some(name.clone()),
-            DiskContent::Blank | DiskContent::Unavailable(_) => None,
+            DiskContent::Blank | DiskContent::Rbd { .. } | DiskContent::Unavailable(_) => None,
         }
     }
 }

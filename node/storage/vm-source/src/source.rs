@@ -388,6 +388,9 @@ impl SourceFiles {
         match &disk.content {
             DiskContent::File(path) => Ok(Some(path.clone())),
             DiskContent::Blank => Ok(None),
+            DiskContent::Rbd { pool, .. } => Err(label.unavailable(format!(
+                "it is on rbd; adopt it with `--adopt {pool}=POOL`, map it to a device, or export it"
+            ))),
             DiskContent::Unavailable(reason) => Err(label.unavailable(reason)),
             // The storage configuration of this host does not apply to a copy of a description.
             DiskContent::Volume(volume) if !self.access.is_trusted() => Ok(Some(volume.name.clone())),

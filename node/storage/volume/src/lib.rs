@@ -44,9 +44,7 @@ pub use provider::{VolumeProvider, VolumeUnavailable};
 pub use qemu_drive::{DriveHandle, DriveStats, QemuFacingDrive};
 pub use registry::{PoolFull, ReplicaRegistry, boot_id};
 pub use replica_client::{ReplicaClient, ReplicaReply, ReplicaRequest, ReplicaSessionLost};
-pub use replica_storage::{
-    OpenReplica, ReplicaSessionAuthorizer, ReplicaSidecars, ReplicaStorage, Sidecar, SidecarError,
-};
+pub use replica_storage::{OpenReplica, ReplicaSessionAuthorizer, ReplicaSidecars, ReplicaStorage, SidecarError};
 pub use session::{
     BYTES_IN_FLIGHT_MAX, OPEN_TIMEOUT, REQUESTS_IN_FLIGHT_MAX, RemoteReplica, RemoteReplicaOpenError,
     ReplicaSessionEndReason, accept_copy_stream, serve,

@@ -5,14 +5,16 @@ use std::{fs::File, io, os::unix::fs::FileExt as _, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use pollux_disk::{IoEngineKind, LockedReplicaDirectory, PointInTimeClone, Pool, ReplicaCreateError, ReplicaOpenError};
+use pollux_disk::{
+    IoEngineKind, LockedReplicaDirectory, PointInTimeClone, Pool, ReplicaCreateError, ReplicaOpenError, SidecarKind,
+};
 use pollux_wire::{id::Generation, rpc_error_codes::error_chain};
 use rustix::io::Errno;
 use tokio::time::Instant;
 
 use crate::{
     activity_log::file::empty_activity_log,
-    replica_storage::{OpenReplica, ReplicaSidecars, ReplicaStorage, Sidecar, SidecarError},
+    replica_storage::{OpenReplica, ReplicaSidecars, ReplicaStorage, SidecarError},
     session_claim::ReplicaClaim,
     session_refusal::SessionRefusal,
 };
@@ -48,7 +50,7 @@ impl LocalReplicaOpenParams {
     /// # Errors
     /// See [`ReplicaCreateError`].
     pub fn create(&self, size: u64) -> Result<(), ReplicaCreateError> {
-        self.pool.create_with(&self.name, size, &[(file_name(Sidecar::ActivityLog), &empty_activity_log())])
+        self.pool.create_with(&self.name, size, &[(file_name(SidecarKind::ActivityLog), &empty_activity_log())])
     }
 
     /// Like [`Self::create`], as a clone of a replica in the same pool. It gives up once `is_wanted` is false.
@@ -62,7 +64,7 @@ impl LocalReplicaOpenParams {
         is_wanted: &dyn Fn() -> bool,
     ) -> Result<(), ReplicaCreateError> {
         let log = empty_activity_log();
-        self.pool.create_from(&self.name, (source, size), &[(file_name(Sidecar::ActivityLog), &log)], is_wanted)
+        self.pool.create_from(&self.name, (source, size), &[(file_name(SidecarKind::ActivityLog), &log)], is_wanted)
     }
 }
 
@@ -113,8 +115,8 @@ impl SidecarFiles {
             .map_err(|error| SidecarError::Interrupted(error.into()))?
     }
 
-    fn keep_if_log(&self, sidecar: Sidecar, file: File) {
-        if sidecar == Sidecar::ActivityLog {
+    fn keep_if_log(&self, sidecar: SidecarKind, file: File) {
+        if sidecar == SidecarKind::ActivityLog {
             // Closing the previous file may block, so that happens outside the lock.
             let previous = self.log.lock().replace(Arc::new(file));
             drop(previous);
@@ -124,7 +126,7 @@ impl SidecarFiles {
 
 #[async_trait]
 impl ReplicaSidecars for SidecarFiles {
-    async fn read(&self, sidecar: Sidecar, bytes_max: u64) -> Result<Option<Vec<u8>>, SidecarError> {
+    async fn read(&self, sidecar: SidecarKind, bytes_max: u64) -> Result<Option<Vec<u8>>, SidecarError> {
         self.blocking(move |files| {
             let found = files.directory.read(file_name(sidecar), bytes_max).map_err(classify_error)?;
             let Some((file, bytes)) = found else { return Ok(None) };
@@ -148,7 +150,7 @@ impl ReplicaSidecars for SidecarFiles {
         .await
     }
 
-    async fn replace(&self, sidecar: Sidecar, bytes: Bytes) -> Result<(), SidecarError> {
+    async fn replace(&self, sidecar: SidecarKind, bytes: Bytes) -> Result<(), SidecarError> {
         self.blocking(move |files| {
             let file = files.directory.replace(file_name(sidecar), &bytes).map_err(classify_error)?;
             files.keep_if_log(sidecar, file);
@@ -157,7 +159,7 @@ impl ReplicaSidecars for SidecarFiles {
         .await
     }
 
-    async fn remove(&self, sidecar: Sidecar) -> Result<(), SidecarError> {
+    async fn remove(&self, sidecar: SidecarKind) -> Result<(), SidecarError> {
         self.blocking(move |files| files.directory.remove(file_name(sidecar)).map_err(classify_error)).await
     }
 
@@ -166,10 +168,10 @@ impl ReplicaSidecars for SidecarFiles {
     }
 }
 
-fn file_name(sidecar: Sidecar) -> &'static str {
+fn file_name(sidecar: SidecarKind) -> &'static str {
     match sidecar {
-        Sidecar::ActivityLog => "log",
-        Sidecar::UndoJournal => "undo",
+        SidecarKind::ActivityLog => "log",
+        SidecarKind::UndoJournal => "undo",
     }
 }
 

@@ -5,7 +5,7 @@ use std::{fmt, io, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use pollux_disk::BlockBackend;
+use pollux_disk::{BlockBackend, SidecarKind};
 use pollux_wire::{
     id::{Generation, NodeId},
     rpc_error_codes::BoxError,
@@ -48,29 +48,20 @@ pub struct OpenReplica {
 #[async_trait]
 pub trait ReplicaSidecars: fmt::Debug + Send + Sync {
     /// The whole content of a sidecar; `None` if it does not exist. One of more than `bytes_max` bytes is refused.
-    async fn read(&self, sidecar: Sidecar, bytes_max: u64) -> Result<Option<Vec<u8>>, SidecarError>;
+    async fn read(&self, sidecar: SidecarKind, bytes_max: u64) -> Result<Option<Vec<u8>>, SidecarError>;
 
     /// Overwrites a part of the activity log, which has been read before. With `sync`, this write and all earlier ones
     /// are on stable storage afterwards.
     async fn write_log(&self, offset: usize, bytes: Bytes, sync: bool) -> Result<(), SidecarError>;
 
     /// Creates or replaces a sidecar durably. After a crash, either the old or the new one is complete.
-    async fn replace(&self, sidecar: Sidecar, bytes: Bytes) -> Result<(), SidecarError>;
+    async fn replace(&self, sidecar: SidecarKind, bytes: Bytes) -> Result<(), SidecarError>;
 
     /// Removes a sidecar durably.
-    async fn remove(&self, sidecar: Sidecar) -> Result<(), SidecarError>;
+    async fn remove(&self, sidecar: SidecarKind) -> Result<(), SidecarError>;
 
     /// Records that the replica must not be used again.
     async fn mark_failed(&self, reason: String) -> Result<(), SidecarError>;
-}
-
-/// A file that belongs to a replica.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Sidecar {
-    /// See safety rule 14.
-    ActivityLog,
-    /// See safety rule 13.
-    UndoJournal,
 }
 
 /// The reason why a sidecar was not read or written.

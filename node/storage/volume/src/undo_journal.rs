@@ -9,10 +9,10 @@
 use std::io;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
-use pollux_disk::ReadSegment;
+use pollux_disk::{ReadSegment, SidecarKind};
 use pollux_wire::id::Generation;
 
-use crate::replica_storage::{ReplicaSidecars, Sidecar};
+use crate::replica_storage::ReplicaSidecars;
 
 const MAGIC: &[u8] = b"PLXUNDO1";
 /// Twice the data that a replica keeps for undoing.
@@ -28,12 +28,12 @@ pub(crate) struct DiskWriteUndoJournal {
 impl DiskWriteUndoJournal {
     pub(crate) async fn store(self, sidecars: &dyn ReplicaSidecars) -> io::Result<()> {
         let bytes = tokio::task::spawn_blocking(move || self.encode()).await?;
-        sidecars.replace(Sidecar::UndoJournal, bytes.into()).await.map_err(io::Error::other)
+        sidecars.replace(SidecarKind::UndoJournal, bytes.into()).await.map_err(io::Error::other)
     }
 
     /// `None`: the replica has no journal.
     pub(crate) async fn load(sidecars: &dyn ReplicaSidecars) -> io::Result<Option<Self>> {
-        let found = sidecars.read(Sidecar::UndoJournal, BYTES_MAX).await.map_err(io::Error::other)?;
+        let found = sidecars.read(SidecarKind::UndoJournal, BYTES_MAX).await.map_err(io::Error::other)?;
         let Some(bytes) = found else { return Ok(None) };
         match tokio::task::spawn_blocking(move || Self::decode(bytes.into())).await? {
             Some(journal) => Ok(Some(journal)),
@@ -42,7 +42,7 @@ impl DiskWriteUndoJournal {
     }
 
     pub(crate) async fn remove(sidecars: &dyn ReplicaSidecars) -> io::Result<()> {
-        sidecars.remove(Sidecar::UndoJournal).await.map_err(io::Error::other)
+        sidecars.remove(SidecarKind::UndoJournal).await.map_err(io::Error::other)
     }
 
     fn encode(&self) -> Vec<u8> {

@@ -13,6 +13,8 @@ mod link_headers;
 mod log_entries;
 mod messages;
 mod nbd_client;
+mod nfs_metadata;
+mod nfs_replies;
 mod nic_frames;
 mod page_frame;
 mod qmp_lines;

@@ -1,17 +1,20 @@
-//! Ceph as far as fencing depends on it, and the oracle.
+//! Ceph as far as fencing depends on it.
 //!
 //! The monitors number each change of the blocklist with an epoch. An OSD catches up to the epoch of each request, and
 //! refuses the clients that were blocklisted by the epoch that it knows.
 
-use std::{collections::BTreeMap, fmt};
+use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 
 use pollux_gateway::{ClientAddress, GatewayClaim, GatewayRecord, RecordVersion};
 
-use super::{GatewayMilestone, GatewayNegativeControl, GatewaySimOutcome};
-use crate::{SeededSimRng, trace::SimRunTrace};
+use super::{
+    GatewayMilestone, GatewayNegativeControl,
+    oracle::{BLOCKS, Oracle, Rank},
+    storage_model::{StorageModel, WorkerLife},
+};
+use crate::SeededSimRng;
 
 /// The record, the lock and each block have an OSD of their own.
-pub(super) const BLOCKS: usize = 3;
 const RECORD_OSD: usize = BLOCKS;
 const LOCK_OSD: usize = BLOCKS + 1;
 /// Lifetime of an entry under [`GatewayNegativeControl::BlocklistExpires`], in steps.
@@ -27,8 +30,7 @@ pub(super) enum CephRefusal {
 struct CephClient {
     claim: GatewayClaim,
     epoch: u64,
-    /// The number of takeovers up to its own; 0 before that.
-    rank: u64,
+    rank: Rank,
 }
 
 struct BlocklistEntry {
@@ -42,10 +44,7 @@ struct WriteInFlight {
 }
 
 pub(super) struct CephModel {
-    pub(super) control: Option<GatewayNegativeControl>,
-    pub(super) trace: SimRunTrace,
-    pub(super) outcome: GatewaySimOutcome,
-    pub(super) step: u64,
+    pub(super) oracle: Oracle,
     clients: BTreeMap<ClientAddress, CephClient>,
     epoch: u64,
     blocklist: BTreeMap<ClientAddress, BlocklistEntry>,
@@ -53,19 +52,12 @@ pub(super) struct CephModel {
     record: Option<(GatewayRecord, RecordVersion)>,
     lock: Option<ClientAddress>,
     in_flight: Vec<WriteInFlight>,
-    /// The highest rank that has read or written each block.
-    used_by: [u64; BLOCKS],
-    last_gateway: Option<GatewayClaim>,
-    violation: Option<String>,
 }
 
-impl CephModel {
-    pub(super) fn new(control: Option<GatewayNegativeControl>, trace: SimRunTrace) -> Self {
+impl StorageModel for CephModel {
+    fn new(oracle: Oracle) -> Self {
         Self {
-            control,
-            trace,
-            outcome: GatewaySimOutcome::default(),
-            step: 0,
+            oracle,
             clients: BTreeMap::new(),
             epoch: 0,
             blocklist: BTreeMap::new(),
@@ -73,42 +65,46 @@ impl CephModel {
             record: None,
             lock: None,
             in_flight: Vec::new(),
-            used_by: [0; BLOCKS],
-            last_gateway: None,
-            violation: None,
         }
     }
 
-    /// Returns the first violation.
-    pub(super) fn end_step(&mut self) -> Result<(), String> {
-        self.step += 1;
-        if self.control == Some(GatewayNegativeControl::BlocklistExpires) {
-            self.blocklist.retain(|_, entry| entry.added_at_step + EXPIRY_STEPS > self.step);
-        }
-        self.violation.take().map_or(Ok(()), Err)
+    fn oracle(&mut self) -> &mut Oracle {
+        &mut self.oracle
     }
 
-    pub(super) fn report_violation(&mut self, what: String) {
-        self.violation.get_or_insert(what);
+    fn start_worker(ceph: Rc<RefCell<Self>>, claim: GatewayClaim, rng: SeededSimRng) -> WorkerLife {
+        super::ceph_worker::start(ceph, claim, rng)
     }
 
-    pub(super) fn log(&mut self, client: &ClientAddress, what: fmt::Arguments<'_>) {
-        self.trace.line(self.step, format_args!("{client} {what}"));
-    }
-
-    pub(super) fn connect(&mut self, claim: GatewayClaim) -> ClientAddress {
-        let address = ClientAddress(format!("client-{}", self.clients.len()));
-        self.clients.insert(address.clone(), CephClient { claim, epoch: self.epoch, rank: 0 });
-        self.log(&address, format_args!("connects as {claim}"));
-        address
-    }
-
-    /// Some OSD learns the newest blocklist by itself.
-    pub(super) fn spread_blocklist(&mut self, rng: &mut SeededSimRng) {
+    /// Some OSD learns the newest blocklist.
+    fn change(&mut self, rng: &mut SeededSimRng) {
         self.osd_epochs[rng.index(self.osd_epochs.len())] = self.epoch;
     }
 
+    fn deliver_some_write(&mut self, rng: &mut SeededSimRng) {
+        if self.in_flight.is_empty() {
+            return;
+        }
+        let WriteInFlight { client, block } = self.in_flight.swap_remove(rng.index(self.in_flight.len()));
+        match self.admit(&client, block) {
+            Ok(()) => self.oracle.on_write(&client, self.clients[&client].rank, block),
+            Err(_) => self.oracle.reach(GatewayMilestone::LateWriteRefused),
+        }
+    }
+}
+
+impl CephModel {
+    pub(super) fn connect(&mut self, claim: GatewayClaim) -> ClientAddress {
+        let address = ClientAddress(format!("client-{}", self.clients.len()));
+        self.clients.insert(address.clone(), CephClient { claim, epoch: self.epoch, rank: Rank::default() });
+        self.oracle.log(&address, format_args!("connects as {claim}"));
+        address
+    }
+
     fn admit(&mut self, client: &ClientAddress, osd: usize) -> Result<(), CephRefusal> {
+        if self.oracle.has(GatewayNegativeControl::BlocklistExpires) {
+            self.blocklist.retain(|_, entry| entry.added_at_step + EXPIRY_STEPS > self.oracle.step);
+        }
         let known = self.osd_epochs[osd].max(self.clients[client].epoch);
         self.osd_epochs[osd] = known;
         if self.blocklist.get(client).is_some_and(|entry| entry.epoch <= known) {
@@ -123,12 +119,12 @@ impl CephModel {
     ) -> Result<Option<(GatewayRecord, RecordVersion)>, CephRefusal> {
         self.admit(client, RECORD_OSD)?;
         let mut found = self.record.clone();
-        if self.control == Some(GatewayNegativeControl::NoGatewayGenerationCheck)
+        if self.oracle.has(GatewayNegativeControl::NoGatewayGenerationCheck)
             && let Some((record, _)) = &mut found
         {
             record.claim = self.clients[client].claim;
         }
-        self.log(client, format_args!("reads {found:?}"));
+        self.oracle.log(client, format_args!("reads {found:?}"));
         Ok(found)
     }
 
@@ -140,32 +136,32 @@ impl CephModel {
     ) -> Result<Option<RecordVersion>, CephRefusal> {
         self.admit(client, RECORD_OSD)?;
         let present = self.record.as_ref().map(|(_, version)| *version);
-        if present != expected && self.control != Some(GatewayNegativeControl::NoRecordVersionCheck) {
-            self.outcome.milestones.reach(GatewayMilestone::SwapLost);
+        if present != expected && !self.oracle.has(GatewayNegativeControl::NoRecordVersionCheck) {
+            self.oracle.reach(GatewayMilestone::SwapLost);
             return Ok(None);
         }
 
         let version = RecordVersion(present.map_or(1, |version| version.0 + 1));
         self.record = Some((record.clone(), version));
-        self.log(client, format_args!("stores {record:?}"));
+        self.oracle.log(client, format_args!("stores {record:?}"));
         Ok(Some(version))
     }
 
     /// The monitors accept this even from a blocklisted client.
     pub(super) fn blocklist(&mut self, client: &ClientAddress, target: &ClientAddress) {
-        self.log(client, format_args!("blocklists {target}"));
+        self.oracle.log(client, format_args!("blocklists {target}"));
         if self.clients[target].claim.generation > self.clients[client].claim.generation {
-            self.report_violation(format!("{client} has blocklisted the newer gateway {target} (rule 39)"));
+            self.oracle.report_violation(format!("{client} has blocklisted the newer gateway {target} (rule 39)"));
         }
-        if self.control != Some(GatewayNegativeControl::NoBlocklist) {
+        if !self.oracle.has(GatewayNegativeControl::NoBlocklist) {
             self.epoch += 1;
-            let entry = BlocklistEntry { epoch: self.epoch, added_at_step: self.step };
+            let entry = BlocklistEntry { epoch: self.epoch, added_at_step: self.oracle.step };
             self.blocklist.entry(target.clone()).or_insert(entry);
         }
     }
 
     pub(super) fn learn_blocklist(&mut self, client: &ClientAddress) {
-        if self.control != Some(GatewayNegativeControl::StaleBlocklist) {
+        if !self.oracle.has(GatewayNegativeControl::StaleBlocklist) {
             self.clients.get_mut(client).expect("it has connected").epoch = self.epoch;
         }
     }
@@ -192,21 +188,13 @@ impl CephModel {
 
     /// Call in the step in which a client gets the lock, which completes its takeover.
     pub(super) fn on_takeover(&mut self, client: &ClientAddress) {
-        self.outcome.takeovers += 1;
         let gateway = self.clients.get_mut(client).expect("it has connected");
-        gateway.rank = self.outcome.takeovers;
-        self.last_gateway = Some(gateway.claim);
-        self.log(client, format_args!("is the gateway"));
-    }
-
-    pub(super) fn last_gateway(&self) -> Option<GatewayClaim> {
-        self.last_gateway
+        gateway.rank = self.oracle.on_takeover(client, gateway.claim);
     }
 
     pub(super) fn read_block(&mut self, client: &ClientAddress, block: usize) -> Result<(), CephRefusal> {
         self.admit(client, block)?;
-        self.log(client, format_args!("reads block {block}"));
-        self.used_by[block] = self.used_by[block].max(self.clients[client].rank);
+        self.oracle.on_read(client, self.clients[client].rank, block);
         Ok(())
     }
 
@@ -216,24 +204,5 @@ impl CephModel {
 
     pub(super) fn has_writes_in_flight(&self, client: &ClientAddress) -> bool {
         self.in_flight.iter().any(|write| write.client == *client)
-    }
-
-    pub(super) fn deliver_some_write(&mut self, rng: &mut SeededSimRng) {
-        if self.in_flight.is_empty() {
-            return;
-        }
-        let WriteInFlight { client, block } = self.in_flight.swap_remove(rng.index(self.in_flight.len()));
-        if self.admit(&client, block).is_err() {
-            return self.outcome.milestones.reach(GatewayMilestone::LateWriteRefused);
-        }
-
-        self.log(&client, format_args!("writes block {block}"));
-        let rank = self.clients[&client].rank;
-        if rank < self.used_by[block] {
-            self.report_violation(format!("a stale write of {client} has landed in block {block} (rule 39)"));
-        } else if rank < self.outcome.takeovers {
-            self.outcome.milestones.reach(GatewayMilestone::LateWriteHarmless);
-        }
-        self.used_by[block] = rank;
     }
 }

@@ -42,6 +42,7 @@ impl JobOutline {
                     first_file_bytes.get_or_insert(file.bytes());
                 }
                 NewVolumeSource::File(_)
+                | NewVolumeSource::Adopted(_)
                 | NewVolumeSource::Blank
                 | NewVolumeSource::Image(_)
                 | NewVolumeSource::Seed(_) => {}

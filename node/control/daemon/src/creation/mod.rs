@@ -12,6 +12,7 @@
 //! Each volume is recorded in a [`VmCreationJournal`] first. If a step fails, the volumes created so far are deleted.
 //! If the daemon exits, the next one deletes them.
 
+mod adoption;
 mod cloning;
 mod file_requests;
 mod image_file;
@@ -59,6 +60,8 @@ pub(crate) enum NewVolumeSource {
     File(Box<FileImport>),
     /// A disk of this size, which the client reads and sends (ADR 0058).
     Stream { bytes: u64 },
+    /// This image of another hypervisor, in the volume's one pool.
+    Adopted(String),
 }
 
 /// A volume to create.
@@ -76,9 +79,13 @@ impl NewVolume {
         Self { name, size, pools, serial: None, source }
     }
 
-    /// The command that creates it empty, which also stands for a clone in a dry run.
-    fn create_empty(&self) -> Command {
-        Command::CreateVolume { name: self.name.clone(), size: self.size, pools: self.pools.clone() }
+    /// The command that creates it before anything is copied, which also stands for a clone in a dry run.
+    fn create_command(&self) -> Command {
+        let name = self.name.clone();
+        if let (NewVolumeSource::Adopted(image), [pool]) = (&self.source, &self.pools[..]) {
+            return Command::AdoptImage { name, size: self.size, pool: *pool, image: image.clone() };
+        }
+        Command::CreateVolume { name, size: self.size, pools: self.pools.clone() }
     }
 
     fn set_serial(&self, volume: VolumeId) -> Option<Command> {
@@ -102,7 +109,7 @@ impl CreationService {
     ) -> Result<ClusterState, ApiError> {
         let mut simulated = state.clone();
         for volume in volumes {
-            let create = volume.create_empty();
+            let create = volume.create_command();
             simulated = self.cluster.dry_run(&simulated, [&create]).map_err(|error| error.volume(&volume.name))?;
             if let Some(set_serial) = volume.set_serial(simulated.last_volume_id) {
                 simulated = self.cluster.dry_run(&simulated, [&set_serial])?;
@@ -119,7 +126,10 @@ impl CreationService {
             NewVolumeSource::File(_) | NewVolumeSource::Stream { .. } => {
                 self.writable_bytes(&volume.pools).await.map(drop)
             }
-            NewVolumeSource::Blank | NewVolumeSource::Image(_) | NewVolumeSource::Seed(_) => Ok(()),
+            NewVolumeSource::Blank
+            | NewVolumeSource::Image(_)
+            | NewVolumeSource::Seed(_)
+            | NewVolumeSource::Adopted(_) => Ok(()),
         }
     }
 
@@ -159,6 +169,7 @@ impl CreationService {
         let mut has_clones = false;
         let mut seeds = Vec::new();
         let mut streamed = Vec::new();
+        let mut adopted = Vec::new();
         for volume in volumes {
             match &volume.source {
                 NewVolumeSource::Blank => unfinished.push(self.create_empty(volume, journal).await?),
@@ -173,6 +184,7 @@ impl CreationService {
                 }
                 NewVolumeSource::File(file) => Box::pin(self.import_file(file, volume, job, journal)).await?,
                 NewVolumeSource::Stream { bytes } => streamed.push((volume, *bytes)),
+                NewVolumeSource::Adopted(_) => adopted.push(volume),
             }
         }
 
@@ -185,11 +197,15 @@ impl CreationService {
         if let Some(content) = content {
             Box::pin(self.receive_disks(content, &streamed, job, journal)).await?;
         }
+        // Last, because it cannot be undone.
+        for volume in adopted {
+            Box::pin(self.adopt(volume)).await?;
+        }
         Ok(())
     }
 
     async fn create_empty(&self, volume: &NewVolume, journal: &mut VmCreationJournal) -> Result<VolumeId, ApiError> {
-        let id = self.volumes.new_volume(volume.create_empty(), journal).await?;
+        let id = self.volumes.new_volume(volume.create_command(), journal).await?;
         if let Some(set_serial) = volume.set_serial(id) {
             self.cluster.propose(set_serial).await?;
         }

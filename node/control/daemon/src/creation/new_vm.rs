@@ -64,7 +64,7 @@ impl CreationService {
             let request = self.create_nvram(&plan, &mut journal).await?;
             self.commit_vm(request, plan.new.uuid, &journal).await
         };
-        let result = contain_job(creating).await;
+        let result = contain_job(creating).await.map_err(|error| self.note_adopted(error, &plan.new.volumes));
         close_files(plan.new.volumes).await;
         Box::pin(journal.close(&self.cluster, result)).await
     }

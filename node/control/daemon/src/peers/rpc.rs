@@ -139,7 +139,7 @@ rpcs! {
     /// The shared pools as the node sees them.
     SharedPools -> Vec<PoolUsage>, RPC_MS_MAX, Again, Local;
     /// Takes the image of a new pool's fence test over, and writes to it.
-    TakeOverFenceTest(ceph: pollux_state::shared_pool::CephPool) -> Result<(), RemoteError>, FENCE_TEST_MS_MAX, Never, Local;
+    TakeOverFenceTest(storage: pollux_state::shared_pool::SharedStorage) -> Result<(), RemoteError>, FENCE_TEST_MS_MAX, Never, Local;
     /// The state of a volume that the node uses.
     Volume(volume: VolumeId) -> Option<LiveVolumeStatus>, RPC_MS_MAX, Again, Local;
     /// The same for several volumes, in their order.

@@ -148,8 +148,8 @@ async fn dispatch(daemon: &Daemon, rpc: RpcRequest) -> Result<Bytes, RemoteError
         RpcRequest::Sample(vm, to) => json::<ask::Sample>(&for_peer(handle_sample(&daemon.guests, vm, to).await)),
         RpcRequest::Pools => json::<ask::Pools>(&storage::local_usage(&daemon.local).await),
         RpcRequest::SharedPools => json::<ask::SharedPools>(&storage::shared_usage(&daemon.local)),
-        RpcRequest::TakeOverFenceTest(ceph) => {
-            json::<ask::TakeOverFenceTest>(&storage::take_over_fence_test(daemon.local.volumes(), &ceph).await)
+        RpcRequest::TakeOverFenceTest(shared) => {
+            json::<ask::TakeOverFenceTest>(&storage::take_over_fence_test(daemon.local.volumes(), &shared).await)
         }
         RpcRequest::Volume(volume) => json::<ask::Volume>(&storage::local_volume_status(&daemon.local, volume)),
         RpcRequest::Volumes(volumes) => json::<ask::Volumes>(

@@ -37,7 +37,7 @@ pub(crate) fn failed_pool_problems(state: &ClusterState, reports: &[PoolUsage]) 
 
         let place = state.pool_location(*pool);
         let hint = if state.is_shared_pool(*pool) {
-            "no host reaches it; see `ceph status`. Guests that use it pause, and resume when it works again".to_owned()
+            "no host reaches it; check its servers. Guests that use it pause, and resume when it works again".to_owned()
         } else if state.volumes_in(*pool).next().is_none() {
             format!("repair its disk, or remove it: `pollux pool remove {place}`")
         } else {

@@ -17,6 +17,7 @@ mod pool_removal;
 pub(crate) mod pools;
 mod problems;
 mod scrub_results;
+mod shared_pool_urls;
 mod shared_pools;
 pub(crate) mod transfers;
 mod verify;
@@ -57,7 +58,7 @@ pub(crate) use pool_paths::report_pool_paths;
 pub(crate) use pools::{add_local_pool, local_usage, shared_usage, usage_on};
 pub(crate) use problems::{PoolReports, volume_problem, volume_problems};
 pub(crate) use scrub_results::{LatestComparisons, scrub_problems};
-pub(crate) use shared_pools::{HostPoolKeys, SharedPoolReports, take_over_fence_test};
+pub(crate) use shared_pools::{HostPoolKeys, SharedPoolReports, step as shared_pool_step, take_over_fence_test};
 pub(crate) use transfers::vm_creation_journal;
 pub(crate) use verify::start_local_verification;
 
@@ -83,7 +84,7 @@ impl VolumeService {
     }
 
     pub(crate) async fn add_pool(self: &Arc<Self>, request: AddPool) -> Result<PoolView, ApiError> {
-        if request.ceph.is_some() || request.path.starts_with("rbd://") {
+        if request.ceph.is_some() || pollux_api::is_shared_pool_url(&request.path) {
             let name = request.name.clone();
             return Box::pin(self.add_shared_pool(request)).await.map_err(|error| error.pool(name));
         }

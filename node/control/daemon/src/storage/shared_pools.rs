@@ -9,18 +9,22 @@ use std::{
 use async_trait::async_trait;
 use futures::future::join_all;
 use pollux_api::{AddPool, ApiError, CephLogin, ErrorCode, PoolView};
-use pollux_pools::{NodeStorage, PoolKeySource, PoolUsage, RbdError, SharedPoolError};
+use pollux_failpoints::safeguard_switches::{DisableableSafeguard, is_off};
+use pollux_pools::{NfsError, NodeStorage, PoolKeySource, PoolUsage, SharedPoolError};
 use pollux_state::{
     ApplyOutcome, ClusterState, Command,
     backup::SecretsId,
     id::{NodeId, PoolId},
     notifications::Secret,
-    shared_pool::CephPool,
+    shared_pool::{CephPool, NfsPool, SharedStorage},
 };
 use pollux_wire::rpc_error_codes::RemoteError;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::views;
+use super::{
+    shared_pool_urls::{CephUrl, NfsUrl},
+    views,
+};
 use crate::{
     cluster_handle::DownNodes,
     host_secrets,
@@ -71,42 +75,60 @@ impl SharedPoolReports {
 }
 
 impl VolumeService {
-    /// Adds a pool of Ceph, once its fence has held between two hosts.
+    /// Adds a pool on Ceph or NFS, once its fence has held between two hosts.
     pub(crate) async fn add_shared_pool(self: &Arc<Self>, request: AddPool) -> Result<PoolView, ApiError> {
         self.cluster.reject_on_witness("add a shared pool")?;
-        let (pool, namespace) = parse_url(&request.path)?;
         if let Some(node) = &request.node {
             let hint = format!("name it {}, without {node}", request.name);
             return Err(ApiError::invalid("a shared pool belongs to no node").hint(hint));
         }
-        let Some(login) = &request.ceph else {
-            let hint = "give `ceph`, or run `pollux pool add` with --conf and --keyring";
-            return Err(ApiError::invalid("a pool on Ceph needs the monitors, a user and its key").hint(hint));
-        };
 
-        let mut image_tag = [0; 4];
-        self.cluster.ids.fill(&mut image_tag);
-        let mut ceph = CephPool {
-            monitors: login.monitors.trim().to_owned(),
-            pool,
-            namespace,
-            user: bare_user(login),
-            key: SecretsId(0),
-            image_tag: u32::from_le_bytes(image_tag),
+        let mut storage = self.new_storage(&request).await?;
+        let add = |storage: &SharedStorage| Command::AddSharedPool {
+            name: request.name.clone(),
+            storage: Box::new(storage.clone()),
         };
-        let add = |ceph: &CephPool| Command::AddCephPool { name: request.name.clone(), ceph: Box::new(ceph.clone()) };
         // Nothing is stored or tested for a pool that would be refused.
-        self.cluster.dry_run(&*self.cluster.current_state().await, [&add(&ceph)])?;
-        ceph.key = self.store_key(login).await?;
-        self.run_fence_test(&ceph).await?;
+        self.cluster.dry_run(&*self.cluster.current_state().await, [&add(&storage)])?;
+        if let (SharedStorage::Ceph(ceph), Some(login)) = (&mut storage, &request.ceph) {
+            ceph.key = self.store_key(login).await?;
+        }
+        self.run_fence_test(&storage).await?;
 
-        let (_, ApplyOutcome::PoolAdded(id)) = self.cluster.propose(add(&ceph)).await? else {
+        let (_, ApplyOutcome::PoolAdded(id)) = self.cluster.propose(add(&storage)).await? else {
             return Err(ApiError::internal("unexpected outcome of adding a pool"));
         };
         self.first_view(id).await
     }
 
-    /// Gives a shared pool other monitors, or another user or key, after the same test as for a new one.
+    /// The storage that a request names. That of Ceph has no key yet.
+    async fn new_storage(&self, request: &AddPool) -> Result<SharedStorage, ApiError> {
+        let mut image_tag = [0; 4];
+        self.cluster.ids.fill(&mut image_tag);
+        let image_tag = u32::from_le_bytes(image_tag);
+
+        if request.path.starts_with("nfs://") && request.ceph.is_none() {
+            let url = NfsUrl::parse(&request.path)?;
+            let server = url.resolve().await?;
+            return Ok(SharedStorage::Nfs(NfsPool { server, path: url.path, uid: url.uid, gid: url.gid, image_tag }));
+        }
+        let CephUrl { pool, namespace } = CephUrl::parse(&request.path)?;
+        let Some(login) = &request.ceph else {
+            let hint = "give `ceph`, or run `pollux pool add` with --conf and --keyring";
+            return Err(ApiError::invalid("a pool on Ceph needs the monitors, a user and its key").hint(hint));
+        };
+        let monitors = login.monitors.trim().to_owned();
+        Ok(SharedStorage::Ceph(CephPool {
+            monitors,
+            pool,
+            namespace,
+            user: bare_user(login),
+            key: SecretsId(0),
+            image_tag,
+        }))
+    }
+
+    /// Gives a pool on Ceph other monitors, or another user or key, after the same test as for a new one.
     pub(crate) async fn set_pool_login(self: &Arc<Self>, place: &str, login: CephLogin) -> Result<PoolView, ApiError> {
         self.cluster.reject_on_witness("change a shared pool")?;
         let state = self.cluster.current_state().await;
@@ -114,21 +136,23 @@ impl VolumeService {
         let monitors = login.monitors.trim().to_owned();
         let user = bare_user(&login);
         let set = |key| Command::SetCephLogin { pool: pool.id, monitors: monitors.clone(), user: user.clone(), key };
-        // This also refuses a local pool.
+        // This also refuses a pool of another kind.
         self.cluster.dry_run(&state, [&set(SecretsId(0))])?;
-        let before = pool.ceph.as_deref().ok_or_else(|| ApiError::internal("a local pool was not refused"))?;
+        let before = pool.storage.as_deref().and_then(SharedStorage::as_ceph);
+        let before = before.ok_or_else(|| ApiError::internal("a pool of another kind was not refused"))?;
 
         let key = self.store_key(&login).await?;
         let ceph = CephPool { monitors: monitors.clone(), user: user.clone(), key, ..before.clone() };
+        let storage = SharedStorage::Ceph(ceph);
         let mut replicas = state.volumes_in(pool.id).flat_map(|volume| volume.replicas.values());
         if replicas.any(|replica| replica.pool == pool.id && replica.is_created) {
-            let found = step(self.local.require_volumes()?.has_own_images(&ceph)).await;
-            if !found.map_err(|error| test_error(&ceph, self.cluster.identity.name(), &error))? {
-                let message = format!("{} at these monitors has none of the images of pool {place}", ceph.url());
+            let found = step(self.local.require_volumes()?.has_own_images(&storage)).await;
+            if !found.map_err(|error| test_error(&storage, self.cluster.identity.name(), &error))? {
+                let message = format!("{} at these monitors has none of the images of pool {place}", storage.url());
                 return Err(ApiError::invalid(message).hint("nothing was changed; give the monitors of the same Ceph"));
             }
         }
-        self.run_fence_test(&ceph).await?;
+        self.run_fence_test(&storage).await?;
 
         self.cluster.propose(set(key)).await?;
         self.first_view(pool.id).await
@@ -139,42 +163,43 @@ impl VolumeService {
     }
 
     /// The test deletes its image even if the client goes away.
-    async fn run_fence_test(self: &Arc<Self>, ceph: &CephPool) -> Result<(), ApiError> {
+    async fn run_fence_test(self: &Arc<Self>, storage: &SharedStorage) -> Result<(), ApiError> {
+        if is_off(DisableableSafeguard::StorageFence) {
+            return Ok(());
+        }
         let service = Arc::clone(self);
-        let ceph = ceph.clone();
-        let testing = self.local.require_volumes()?.run_detached(async move { service.test_fence(&ceph).await });
+        let storage = storage.clone();
+        let testing = self.local.require_volumes()?.run_detached(async move { service.test_fence(&storage).await });
         testing.await.ok_or_else(crate::api_errors::stopping_error)?
     }
 
-    async fn test_fence(&self, ceph: &CephPool) -> Result<(), ApiError> {
-        let storage = self.local.require_volumes()?;
+    async fn test_fence(&self, storage: &SharedStorage) -> Result<(), ApiError> {
+        let mut test = self.local.require_volumes()?.fence_test(storage);
         let me = self.cluster.identity.node();
         let state = self.cluster.applied();
         let down = self.cluster.down_nodes().await;
-        // In a cluster with one host, a second process has to do.
+        // In a cluster with one host, a second client has to do.
         let other = state.hosts().map(|host| host.id).find(|host| *host != me && !down.contains(host)).unwrap_or(me);
-        let fail = |error| test_error(ceph, self.cluster.identity.name(), &error);
+        let fail = |error| test_error(storage, self.cluster.identity.name(), &error);
 
-        let begun = step(storage.begin_fence_test(ceph)).await;
-        if let Err(SharedPoolError::Rbd(RbdError::Unreachable)) = begun {
+        let begun = step(test.begin()).await;
+        if begun.as_ref().is_err_and(SharedPoolError::is_unreachable) {
             // Nothing was created, and a second attempt to connect would take as long.
-            return begun.map(drop).map_err(fail);
+            return begun.map_err(fail);
         }
         let tested = async {
-            let test = begun.map_err(fail)?;
-            let taken = self.peers.query(other, ask::TakeOverFenceTest(ceph.clone())).await;
+            begun.map_err(fail)?;
+            let taken = self.peers.query(other, ask::TakeOverFenceTest(storage.clone())).await;
             if let Err(error) = taken.unwrap_or_else(|| Err(RemoteError("it does not respond".into()))) {
-                // The user may lack the right to fence, without which nobody could delete an image that is still held.
-                let _ = step(test.abandon()).await;
                 let host = state.node_name(other);
-                let message = format!("{host} cannot take an image in {} over: {error}", ceph.url());
+                let message = format!("{host} cannot take an image in {} over: {error}", storage.url());
                 return Err(ApiError::new(ErrorCode::PoolUnavailable, message).node(&host).hint("nothing was changed"));
             }
             step(test.write_late()).await.map_err(fail)
         };
         let tested = tested.await;
-        if let Err(error) = step(storage.end_fence_test(ceph)).await {
-            tracing::warn!(pool = ceph.url(), %error, "cannot delete the image of the fence test");
+        if let Err(error) = step(test.end()).await {
+            tracing::warn!(pool = storage.url(), %error, "cannot delete the image of the fence test");
         }
         tested
     }
@@ -196,59 +221,35 @@ impl VolumeService {
 }
 
 /// The other host's part of the fence test.
-pub(crate) async fn take_over_fence_test(storage: Option<&NodeStorage>, ceph: &CephPool) -> Result<(), RemoteError> {
-    let storage = storage.ok_or_else(|| RemoteError("its daemon is starting".into()))?;
-    step(storage.take_over_fence_test(ceph)).await.map_err(|error| RemoteError(error.to_string()))
+pub(crate) async fn take_over_fence_test(
+    local: Option<&NodeStorage>,
+    storage: &SharedStorage,
+) -> Result<(), RemoteError> {
+    let local = local.ok_or_else(|| RemoteError("its daemon is starting".into()))?;
+    step(local.fence_test(storage).take_over()).await.map_err(|error| RemoteError(error.to_string()))
 }
 
-async fn step<T>(work: impl Future<Output = Result<T, SharedPoolError>>) -> Result<T, SharedPoolError> {
+/// Limits the time of a request that a user waits for.
+pub(crate) async fn step<T>(work: impl Future<Output = Result<T, SharedPoolError>>) -> Result<T, SharedPoolError> {
     timeout(STEP_TIMEOUT, Box::pin(work)).await.map_err(|_| SharedPoolError::Timeout(STEP_TIMEOUT))?
 }
 
-fn test_error(ceph: &CephPool, host: &str, error: &SharedPoolError) -> ApiError {
-    let (code, hint) = match error {
-        SharedPoolError::FenceFailed => (ErrorCode::HostIncompatible, "two hosts could write to one disk there"),
-        SharedPoolError::Timeout(_) => {
+fn test_error(storage: &SharedStorage, host: &str, error: &SharedPoolError) -> ApiError {
+    let (code, hint) = match (error, storage) {
+        (SharedPoolError::FenceFailed, _) => (ErrorCode::HostIncompatible, "two hosts could write to one disk there"),
+        (SharedPoolError::Timeout(_), SharedStorage::Ceph(_)) => {
             (ErrorCode::PoolUnavailable, "see `ceph status`, and check the paths to the OSDs")
         }
-        SharedPoolError::NoKey | SharedPoolError::NotGateway | SharedPoolError::Io(_) | SharedPoolError::Rbd(_) => {
-            (ErrorCode::PoolUnavailable, "correct that, and repeat the command")
+        (SharedPoolError::Timeout(_), SharedStorage::Nfs(_)) => {
+            (ErrorCode::PoolUnavailable, "check the server and its disks")
         }
+        (SharedPoolError::Nfs(NfsError::GracePeriod), _) => (ErrorCode::PoolUnavailable, "repeat the command then"),
+        _ => (ErrorCode::PoolUnavailable, "correct that, and repeat the command"),
     };
-    ApiError::new(code, format!("{host} cannot use {}: {error}", ceph.url()))
+    ApiError::new(code, format!("{host} cannot use {}: {error}", storage.url()))
         .hint(format!("nothing was changed; {hint}"))
 }
 
 fn bare_user(login: &CephLogin) -> String {
     login.user.strip_prefix("client.").unwrap_or(&login.user).to_owned()
-}
-
-/// The Ceph pool and the namespace in a URL.
-fn parse_url(url: &str) -> Result<(String, String), ApiError> {
-    let invalid = || {
-        ApiError::new(ErrorCode::InvalidPath, format!("{url} is not the URL of a Ceph pool"))
-            .hint("write rbd://POOL or rbd://POOL/NAMESPACE; the monitors are given separately")
-    };
-    let rest = url.strip_prefix("rbd://").ok_or_else(invalid)?.trim_end_matches('/');
-    let (pool, namespace) = rest.split_once('/').unwrap_or((rest, ""));
-    if pool.is_empty() || namespace.contains('/') {
-        return Err(invalid());
-    }
-    Ok((pool.to_owned(), namespace.to_owned()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn url_names_a_pool_and_perhaps_a_namespace() {
-        let parsed = |url| parse_url(url).ok().map(|(pool, namespace)| format!("{pool} [{namespace}]"));
-        assert_eq!(parsed("rbd://vms").as_deref(), Some("vms []"));
-        assert_eq!(parsed("rbd://vms/").as_deref(), Some("vms []"));
-        assert_eq!(parsed("rbd://vms/lab").as_deref(), Some("vms [lab]"));
-        for wrong in ["rbd://", "rbd:///lab", "rbd://a/b/c", "nfs://nas/vms", "/srv/fast"] {
-            assert_eq!(parsed(wrong), None, "{wrong}");
-        }
-    }
 }

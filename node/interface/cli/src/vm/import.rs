@@ -1,5 +1,6 @@
 //! `pollux vm import`: a whole VM from another hypervisor. This program reads the disks, and sends their data.
 
+mod adoption;
 mod translate;
 
 use std::{
@@ -8,11 +9,14 @@ use std::{
 };
 
 use clap::Args;
-use pollux_api::{CreateVm, DiskBus, Firmware, ImportMachine, StreamedDisk, VmPlan, VmView, size::memory_mib};
+use pollux_api::{
+    AdoptedImage, CreateVm, DiskBus, Firmware, ImportMachine, StreamedDisk, VmPlan, VmView, size::memory_mib,
+};
 use pollux_provision::disk_upload::{image_tool, source_error};
 use pollux_vm_source::{DiskSource, OpenDisk, VmSource, description::SourceVm, needs_other_files};
 use serde::Serialize;
 
+use self::adoption::AdoptionRule;
 use super::{from_image::suggest_name, protect::ProtectionKind, setting_args::FirmwareKind};
 use crate::{
     CliContext,
@@ -28,12 +32,15 @@ pub(crate) const EXAMPLES: &str = "Examples:
       --net 'VM Network=br0,vlan=20' --protect restart --start
   pollux vm import ssh://root@kvm1/etc/libvirt/qemu/db.xml --net default=br0
   pollux vm import ssh://root@pve1/etc/pve/qemu-server/101.conf
+  pollux vm import /etc/pve/qemu-server/102.conf --adopt ceph-vm=ceph
   pollux vm import dc1.vhdx --windows --firmware uefi --memory 8G --net br0
 
 Shut the VM down first. It keeps its MAC addresses and its UUID, so it is not started unless you add --start. Disks \
 that were not virtio become SATA disks, and such NICs e1000e, so that the guest boots without new drivers. This \
 machine needs qemu-img, and reads the files itself; POLLUX_SSH replaces the command `ssh`. If the import fails, or is \
-interrupted before all data is sent, nothing is left behind.";
+interrupted before all data is sent, nothing is left behind.
+
+--adopt renames disks that are in a shared pool already, instead of copying them. The old VM loses them for good.";
 
 /// Stands for the size of a disk that is compressed, until it is unpacked.
 const UNKNOWN_BYTES: u64 = 1 << 20;
@@ -57,6 +64,10 @@ pub(crate) struct ImportVmArgs {
     /// them.
     #[arg(long = "disk", value_name = "NUMBER=FILE|skip", value_parser = disk_choice)]
     disks: Vec<(usize, Option<PathBuf>)>,
+    /// Take the disks in this storage over without a copy, since it is the same as that shared pool; repeatable. STORAGE
+    /// is a Proxmox storage, a libvirt pool, a pool of Ceph, or the mount point of an NFS export.
+    #[arg(long, value_name = "STORAGE=POOL|NUMBER=POOL:IMAGE", value_parser = AdoptionRule::parse)]
+    adopt: Vec<AdoptionRule>,
     /// The VM to import from an OVF that has several.
     #[arg(long, value_name = "NAME")]
     system: Option<String>,
@@ -116,6 +127,8 @@ fn disk_choice(text: &str) -> Result<(usize, Option<PathBuf>), CliError> {
 /// A disk of the source, as far as it is open.
 enum Disk {
     Blank,
+    /// It stays where it is.
+    Adopted,
     Compressed(DiskSource),
     Open(OpenDisk),
 }
@@ -157,18 +170,26 @@ pub(crate) async fn run(context: &CliContext, verb: ImportVmArgs) -> Result<(), 
         checked => checked?,
     }
 
+    adoption::check_rules(&verb.adopt, &source.vm.disks)?;
     for (number, _) in &verb.disks {
         Box::pin(source.reserve_files(number - 1)).await;
     }
     let mut disks = Vec::new();
     let mut rows = Vec::new();
     for translate::TranslatedDisk { index, replacement, serial } in translated.disks {
-        let found = Box::pin(find_disk(&source, &verb, index, replacement, &mut warnings)).await?;
+        let described = &source.vm.disks[index];
+        let adopt = adoption::image_to_adopt(&verb.adopt, index, described).filter(|_| replacement.is_none());
+        let found = match &adopt {
+            Some(AdoptedImage { pool, image }) => {
+                FoundDisk { disk: Disk::Adopted, path: format!("{image} in pool {pool}"), size: None }
+            }
+            None => Box::pin(find_disk(&source, &verb, index, replacement, &mut warnings)).await?,
+        };
         let bus = if request.vm.bus(disks.len()) == DiskBus::Sata { "SATA" } else { "virtio" };
-        let size = found.size.map_or_else(|| "compressed".to_owned(), bytes);
-        let slot = if source.is_described { format!(" (was {})", source.vm.disks[index].slot) } else { String::new() };
+        let size = found.size.map_or_else(|| if adopt.is_some() { "adopted" } else { "compressed" }.to_owned(), bytes);
+        let slot = if source.is_described { format!(" (was {})", described.slot) } else { String::new() };
         rows.push(("disk", format!("{}: {size}, {bus}, {}{slot}", index + 1, found.path)));
-        request.disks.push(StreamedDisk { size_bytes: found.size.unwrap_or(UNKNOWN_BYTES), serial });
+        request.disks.push(StreamedDisk { size_bytes: found.size.unwrap_or(UNKNOWN_BYTES), serial, adopt });
         disks.push(found.disk);
     }
     let detects_firmware = !source.is_described && verb.firmware.is_none();
@@ -181,6 +202,8 @@ pub(crate) async fn run(context: &CliContext, verb: ImportVmArgs) -> Result<(), 
     for warning in &warnings {
         note(&printable(warning));
     }
+    // If the source is the very file to adopt, it would count as in use.
+    drop(source);
     let plan = match client.plan_machine_import(&request).await {
         Ok(plan) => plan,
         Err(error) => return Err(suggest_name(client, &request.vm, &request.pools, error).await),
@@ -197,7 +220,8 @@ pub(crate) async fn run(context: &CliContext, verb: ImportVmArgs) -> Result<(), 
     show(context.format, &client.vm(&request.vm.name).await?, |vm| imported_text(vm, verb.start))
 }
 
-/// Unpacks the compressed disks, verifies all disks, and enters their sizes in the request. A blank disk is `None`.
+/// Unpacks the compressed disks, verifies all disks, and enters their sizes in the request. Returns those to send; a
+/// blank one is `None`.
 async fn unpack_and_verify(
     disks: Vec<Disk>,
     request: &mut ImportMachine,
@@ -206,6 +230,7 @@ async fn unpack_and_verify(
     let mut open = Vec::new();
     for (disk, streamed) in disks.into_iter().zip(&mut request.disks) {
         let disk = match disk {
+            Disk::Adopted => continue,
             Disk::Blank => None,
             Disk::Open(disk) => Some(disk),
             Disk::Compressed(disk) => {

@@ -253,7 +253,7 @@ pub(crate) async fn send_and_follow(
     }
 
     outcome.map_err(|error| {
-        if error.exit == CliExit::Unknown {
+        if error.exit == CliExit::Unknown && !disks.is_empty() {
             // Only this program has the data, so the daemon cannot start over.
             return error
                 .hint("see `pollux events`; if its daemon has stopped, nothing is left of the import, so repeat it");

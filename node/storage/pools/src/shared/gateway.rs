@@ -3,19 +3,19 @@
 //! ```text
 //!   the replica is new, has failed, or has a writer --> take it over --> serve it --> release it
 //!                                                           ^               |
-//!                                                           '-- worker lost-'
+//!                                                           '-- image lost -'
 //! ```
 
 use std::{collections::HashMap, time::Duration};
 
 use parking_lot::Mutex;
+use pollux_disk::SidecarKind;
 use pollux_gateway::GatewayClaim;
-use pollux_rbd::{RbdControl, RbdError, Sidecar};
 use pollux_state::{
     ClusterState, Command, VolumeCommand,
     id::{ReplicaId, VolumeId},
     limits::FAILURE_REASON_MAX,
-    shared_pool::{CephPool, Gateway},
+    shared_pool::{Gateway, SharedStorage},
     text_sanitizing::clip,
     volume::Volume,
 };
@@ -26,14 +26,16 @@ use tokio::{
 };
 
 use super::{
-    ceph_client::{SharedPoolError, image_name, wait_for_release},
+    error::SharedPoolError,
+    image_names::image_name,
     open_image::OpenImage,
+    storage_client::{IfMissing, ImageControl, OpenRequest},
 };
 use crate::NodeStorage;
 
 /// The longest wait of a session for its image: less than the writer waits for the session.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(4);
-/// The time for requests in flight, or a takeover, to finish once the duty is over. The worker is killed then.
+/// The time for requests in flight, or a takeover, to finish once the duty is over. They are aborted then.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay after a failure. It doubles with each that follows, since each takeover may add to Ceph's blocklist.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
@@ -54,9 +56,10 @@ struct Duty {
     volume: VolumeId,
     replica: ReplicaId,
     gateway: Gateway,
-    ceph: CephPool,
+    storage: SharedStorage,
     size: u64,
     is_created: bool,
+    adopted_image: Option<Box<str>>,
     failure: Option<String>,
 }
 
@@ -114,9 +117,10 @@ impl NodeStorage {
             volume: volume.id,
             replica: id,
             gateway,
-            ceph: state.pools.get(&replica.pool)?.ceph.as_deref()?.clone(),
+            storage: state.pools.get(&replica.pool)?.storage.as_deref()?.clone(),
             size: volume.stored_bytes(),
             is_created: replica.is_created,
+            adopted_image: replica.adopted_image.clone(),
             failure: replica.failure.clone(),
         })
     }
@@ -150,41 +154,46 @@ impl NodeStorage {
     }
 
     async fn run_gateway(self, replica: ReplicaId, status: watch::Sender<ImageStatus>) {
-        let mut retry_delay = RETRY_DELAY_MIN;
         while let Some(duty) = self.next_duty(replica) {
+            self.fulfil(duty, &status).await;
+            // The next duty does not begin with this one's error.
+            status.send_replace(None);
+        }
+    }
+
+    /// Keeps the image open until the duty is over.
+    async fn fulfil(&self, mut duty: Duty, status: &watch::Sender<ImageStatus>) {
+        let mut retry_delay = RETRY_DELAY_MIN;
+        loop {
             let began = Instant::now();
             let opened = tokio::select! {
                 opened = self.open_image(&duty) => opened,
-                () = async { self.duty_over(&duty).await; sleep(CLOSE_TIMEOUT).await } => continue,
+                () = async { self.duty_over(&duty).await; sleep(CLOSE_TIMEOUT).await } => return,
             };
-
-            let is_over = match opened {
+            match opened {
                 Ok(image) => {
                     status.send_replace(Some(Ok(image.clone())));
-                    let is_over = tokio::select! {
-                        () = self.serve_image(duty.clone(), &image) => true,
-                        () = image.lost.cancelled() => false,
-                    };
+                    self.serve_image(&duty, &image).await;
                     status.send_replace(None);
-                    self.close_image(replica, image).await;
-                    is_over
+                    self.close_image(duty.replica, image).await;
                 }
                 Err(error) => {
-                    tracing::warn!(volume = %duty.volume, %replica, %error, "cannot open a shared replica");
+                    tracing::warn!(volume = %duty.volume, replica = %duty.replica, %error, "cannot open a shared replica");
                     status.send_replace(Some(Err(error.clone())));
                     tokio::select! {
-                        () = self.report_open_failure(&duty, &error) => false,
-                        () = self.duty_over(&duty) => true,
+                        () = self.report_open_failure(&duty, &error) => {}
+                        () = self.duty_over(&duty) => return,
                     }
                 }
-            };
+            }
 
-            if is_over || began.elapsed() > RETRY_DELAY_MAX {
+            if began.elapsed() > RETRY_DELAY_MAX {
                 retry_delay = RETRY_DELAY_MIN;
             }
-            if timeout(retry_delay, self.duty_over(&duty)).await.is_ok() || is_over {
-                // The next duty does not begin with this one's error.
-                status.send_replace(None);
+            let has_ended = timeout(retry_delay, self.duty_over(&duty)).await.is_ok();
+            match self.duty(&self.state(), duty.replica) {
+                Some(now) if now.gateway == duty.gateway && !has_ended => duty = now,
+                Some(_) | None => return,
             }
             retry_delay = RETRY_DELAY_MAX.min(2 * retry_delay);
         }
@@ -193,34 +202,30 @@ impl NodeStorage {
     /// Takes the image over, and creates or grows it as needed.
     async fn open_image(&self, duty: &Duty) -> Result<OpenImage, SharedPoolError> {
         let began = Instant::now();
-        let name = image_name(&duty.ceph, duty.volume, duty.replica);
-        let claim = GatewayClaim { generation: duty.gateway.generation, node: duty.gateway.node };
-        let worker = self.inner.ceph.connect(&duty.ceph).await?;
-        // One that was created and is missing is lost: an empty image would pass for a complete one.
-        if !duty.is_created {
-            match worker.create(&name, duty.size).await {
-                // An earlier attempt ended before it could report that.
-                Ok(()) | Err(RbdError::ImageExists) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-        if duty.gateway.expects_release {
-            wait_for_release(&worker, &name, claim).await?;
-        }
+        let name = image_name(&duty.storage, duty.volume, duty.replica);
+        let Gateway { node, generation, expects_release } = duty.gateway;
+        let claim = GatewayClaim { generation, node };
+        let if_missing = match duty.adopted_image.as_deref() {
+            // One that was created and is missing is lost: an empty image would pass for a complete one.
+            _ if duty.is_created => IfMissing::Fail,
+            Some(foreign_image) => IfMissing::Adopt(foreign_image),
+            None => IfMissing::Create,
+        };
 
-        let (data, control) = worker.open(&name, claim).await?;
-        if let Err(error) = prepare(&control, duty).await {
-            // If this fails too, the next attempt fences the worker.
-            let _ = control.release().await;
-            return Err(error.into());
+        let request = OpenRequest { image: &name, claim, size: duty.size, if_missing, expects_release };
+        let image = self.inner.shared_clients.get(&duty.storage).open(request).await?;
+        if let Err(error) = prepare_activity_log(&*image.control, duty).await {
+            // If this fails too, the next attempt fences this one.
+            let _ = image.control.release().await;
+            return Err(error);
         }
         tracing::info!(image = name, %claim, took = ?began.elapsed(), "took a shared replica over");
-        Ok(OpenImage::new(claim.generation, data, control))
+        Ok(OpenImage::new(generation, image))
     }
 
-    /// Keeps the log and the image in step. Returns when the duty is over.
-    async fn serve_image(&self, duty: Duty, image: &OpenImage) {
-        let Duty { volume, replica, .. } = duty;
+    /// Keeps the log and the image in step. Returns when the duty is over, or the image is lost.
+    async fn serve_image(&self, duty: &Duty, image: &OpenImage) {
+        let Duty { volume, replica, .. } = *duty;
         let work = async {
             if !duty.is_created || duty.failure.is_some() {
                 self.propose(Command::Volume(VolumeCommand::ReplicaMade { volume, replica })).await;
@@ -231,40 +236,40 @@ impl NodeStorage {
                     Ok(()) => known = grown,
                     Err(error) if error.is_pool_full() => sleep(RETRY_DELAY_MAX).await,
                     Err(error) => {
-                        tracing::warn!(%volume, %replica, %error, "cannot grow a shared replica");
-                        image.lost.cancel();
-                        std::future::pending::<()>().await;
+                        return tracing::warn!(%volume, %replica, %error, "cannot grow a shared replica");
                     }
                 }
             }
         };
         tokio::select! {
             () = work => {}
-            // A proposal or Ceph may hang.
-            () = self.duty_over(&duty) => {}
+            // A proposal or the storage may hang.
+            () = self.duty_over(duty) => {}
+            () = image.control.keep_alive() => {}
+            () = image.lost.cancelled() => {}
         }
     }
 
     /// Ends the session, and releases the image if its requests finish in time.
     async fn close_image(&self, replica: ReplicaId, image: OpenImage) {
         let why = "its gateway has closed it";
-        // A worker that counts as lost may still be able to, and refuses if it has requests in flight.
+        // An image that counts as lost may still allow it. A Ceph worker refuses if it has requests in flight.
         let releasing = async {
             self.inner.registry.end_session(replica, why).await;
-            image.control.clone().release().await
+            image.control.release().await
         };
         let released = timeout(CLOSE_TIMEOUT, releasing).await;
         if !matches!(released, Ok(Ok(()))) {
             tracing::warn!(%replica, ?released, "cannot release a shared replica; its next gateway fences this one");
         }
-        // All requests end with the worker, so the session ends at once.
-        image.control.kill();
+        // That ends all requests, so the session ends at once.
+        image.control.abort();
         self.inner.registry.end_session(replica, why).await;
     }
 
     /// Tells the log of a replica that cannot be created, or that no other gateway could use either.
     async fn report_open_failure(&self, duty: &Duty, error: &SharedPoolError) {
-        let is_lost = matches!(error, SharedPoolError::Rbd(RbdError::NoSuchImage | RbdError::Damaged(_)));
+        let is_lost = error.is_missing() || error.is_damaged();
         let reason = clip(&error.to_string(), FAILURE_REASON_MAX);
         if (is_lost || !duty.is_created) && duty.failure.as_ref() != Some(&reason) {
             let Duty { volume, replica, .. } = *duty;
@@ -273,12 +278,11 @@ impl NodeStorage {
     }
 }
 
-async fn prepare(control: &RbdControl, duty: &Duty) -> Result<(), RbdError> {
-    // A damaged log must show here: in a session it would count as the loss of the worker, and be retried at once.
-    let log = control.read_sidecar(Sidecar::ActivityLog).await?;
+async fn prepare_activity_log(control: &dyn ImageControl, duty: &Duty) -> Result<(), SharedPoolError> {
+    // A damaged log must show here: in a session it would count as the loss of the image, and be retried at once.
+    let log = control.read_sidecar(SidecarKind::ActivityLog).await?;
     if log.is_none() && !duty.is_created {
-        control.replace_sidecar(Sidecar::ActivityLog, &pollux_volume::empty_activity_log()).await?;
+        control.replace_sidecar(SidecarKind::ActivityLog, pollux_volume::empty_activity_log().into()).await?;
     }
-    // A volume may have grown while nobody had it open.
-    control.grow(duty.size).await
+    Ok(())
 }

@@ -4,17 +4,10 @@
 
 use std::time::Duration;
 
-use pollux_disk::{BlockBackend as _, DiskOp};
-use pollux_gateway::GatewayClaim;
-use pollux_rbd::RbdError;
-use pollux_state::{
-    id::{Generation, NodeId},
-    shared_pool::CephPool,
-    volume::Pool,
-};
+use pollux_state::{shared_pool::SharedStorage, volume::Pool};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::ceph_client::{SharedPoolError, parse_image_name, wait_for_release};
+use super::image_names::{image_prefix, parse_image_name};
 use crate::{NodeStorage, reconcile::PoolChangeTracker};
 
 /// The head start of each host over the next.
@@ -24,12 +17,10 @@ const RETRY_DELAY_MIN: Duration = Duration::from_secs(5);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
 /// The time for the last sweep of a pool that was removed.
 const LAST_SWEEP_TIMEOUT: Duration = Duration::from_secs(3600);
-/// It supersedes every gateway for good. All hosts use the same, so that one can finish what another has begun.
-const DELETION_CLAIM: GatewayClaim = GatewayClaim { generation: Generation(u64::MAX), node: NodeId(0) };
 
 impl NodeStorage {
     /// Returns when the pool has been removed.
-    pub(crate) async fn sweep_shared_pool(&self, record: &Pool, ceph: &CephPool) {
+    pub(crate) async fn sweep_shared_pool(&self, record: &Pool, storage: &SharedStorage) {
         let pool = record.id;
         let mut applied = self.inner.consensus.watch();
         let mut changes = PoolChangeTracker::new(pool);
@@ -40,9 +31,9 @@ impl NodeStorage {
             if !state.pools.contains_key(&pool) {
                 // It may have held deleted volumes.
                 if self.wait_for_turn(record).is_zero()
-                    && timeout(LAST_SWEEP_TIMEOUT, self.sweep(ceph)).await != Ok(true)
+                    && timeout(LAST_SWEEP_TIMEOUT, self.sweep(storage)).await != Ok(true)
                 {
-                    tracing::warn!(pool = ceph.url(), "images of deleted volumes may be left in a removed pool");
+                    tracing::warn!(pool = storage.url(), "images of deleted volumes may be left in a removed pool");
                 }
                 return;
             }
@@ -55,7 +46,7 @@ impl NodeStorage {
             tokio::select! {
                 running = applied.changed() => if running.is_err() { return },
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                    if self.sweep(ceph).await {
+                    if self.sweep(storage).await {
                         due = None;
                         retry_delay = RETRY_DELAY_MIN;
                     } else {
@@ -76,26 +67,24 @@ impl NodeStorage {
     }
 
     /// True if no such image is left.
-    async fn sweep(&self, ceph: &CephPool) -> bool {
-        let listing = async { Ok::<_, SharedPoolError>(self.inner.ceph.connect(ceph).await?.list().await?) };
-        let mut images = match listing.await {
+    async fn sweep(&self, storage: &SharedStorage) -> bool {
+        let client = self.inner.shared_clients.get(storage);
+        let mut images = match client.list(&image_prefix(storage)).await {
             Ok(images) => images,
             Err(error) => {
-                tracing::warn!(pool = ceph.url(), %error, "cannot list the images of a shared pool");
+                tracing::warn!(pool = storage.url(), %error, "cannot list the images of a shared pool");
                 return false;
             }
         };
         let state = self.state();
-        images.retain(|image| parse_image_name(ceph, image).is_some_and(|replica| state.was_replica_removed(replica)));
+        images
+            .retain(|image| parse_image_name(storage, image).is_some_and(|replica| state.was_replica_removed(replica)));
         drop(state);
 
         let mut is_clean = true;
         for image in images {
-            match self.delete_image(ceph, &image).await {
-                // Another host may have been faster.
-                Ok(()) | Err(SharedPoolError::Rbd(RbdError::NoSuchImage)) => {
-                    tracing::info!(image, "a replica was removed")
-                }
+            match client.delete(&image).await {
+                Ok(()) => tracing::info!(image, "a replica was removed"),
                 Err(error) => {
                     tracing::warn!(image, %error, "cannot delete a removed replica");
                     is_clean = false;
@@ -103,26 +92,5 @@ impl NodeStorage {
             }
         }
         is_clean
-    }
-
-    pub(super) async fn delete_image(&self, ceph: &CephPool, image: &str) -> Result<(), SharedPoolError> {
-        let worker = self.inner.ceph.connect(ceph).await?;
-        wait_for_release(&worker, image, DELETION_CLAIM).await?;
-        let (_, control) = worker.open(image, DELETION_CLAIM).await?;
-        let error = match control.delete().await {
-            Ok(()) => return Ok(()),
-            Err(error) => error,
-        };
-
-        // Ceph needs space to delete an image, but none to discard its data.
-        if error.is_pool_full() {
-            let (mut data, control) = self.inner.ceph.connect(ceph).await?.open(image, DELETION_CLAIM).await?;
-            let everything = DiskOp::Trim { offset: 0, bytes: data.size(), durable: true };
-            if let Err(error) = pollux_disk::perform(&mut data, everything).await {
-                tracing::warn!(image, %error, "cannot discard the data of a removed replica");
-            }
-            control.release().await?;
-        }
-        Err(error.into())
     }
 }

@@ -1,4 +1,4 @@
-//! An RBD image of which this node is the gateway, as the storage of a replica.
+//! An image of which this node is the gateway, as the storage of a replica.
 //!
 //! It outlasts sessions, so that a guest's migration needs no takeover. Each session borrows its data.
 
@@ -11,13 +11,15 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use pollux_disk::{BlockBackend, DiskOp, DiskOpCompletion, DiskOpTag};
-use pollux_rbd::{RbdControl, RbdError, RbdReplica};
+use pollux_disk::{BlockBackend, DiskOp, DiskOpCompletion, DiskOpTag, SidecarKind};
 use pollux_state::id::Generation;
-use pollux_volume::{
-    OpenReplica, ReplicaClaim, ReplicaSidecars, ReplicaStorage, SessionRefusal, Sidecar, SidecarError,
-};
+use pollux_volume::{OpenReplica, ReplicaClaim, ReplicaSidecars, ReplicaStorage, SessionRefusal, SidecarError};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use super::{
+    error::SharedPoolError,
+    storage_client::{ImageControl, ImageData, TakenImage},
+};
 
 /// Every write is durable when it completes, so no change of gateway and no reboot loses one (safety rule 12).
 const BOOT_ID: &str = "shared";
@@ -27,26 +29,26 @@ const BOOT_ID: &str = "shared";
 pub(super) struct OpenImage {
     /// That of this node as its gateway.
     pub(super) generation: Generation,
-    pub(super) control: RbdControl,
+    pub(super) control: Arc<dyn ImageControl>,
     /// `None` while it is lent.
-    data: Arc<Mutex<Option<RbdReplica>>>,
-    /// Cancelled once the worker is of no more use. Another one has to take the image over then.
+    data: Arc<Mutex<Option<Box<dyn ImageData>>>>,
+    /// Cancelled once it is of no more use, and has to be taken over again.
     pub(super) lost: CancellationToken,
 }
 
 /// The data of an image, until it is dropped.
 struct LentData {
-    data: Option<RbdReplica>,
+    data: Option<Box<dyn ImageData>>,
     in_flight: usize,
     image: OpenImage,
 }
 
 impl OpenImage {
-    pub(super) fn new(generation: Generation, data: RbdReplica, control: RbdControl) -> Self {
+    pub(super) fn new(generation: Generation, TakenImage { data, control }: TakenImage) -> Self {
         Self { generation, control, data: Arc::new(Mutex::new(Some(data))), lost: CancellationToken::new() }
     }
 
-    fn sidecar_error(&self, error: RbdError) -> SidecarError {
+    fn sidecar_error(&self, error: SharedPoolError) -> SidecarError {
         if error.is_pool_full() {
             return SidecarError::Full(io::Error::other(error));
         }
@@ -83,50 +85,43 @@ impl ReplicaStorage for OpenImage {
 
 #[async_trait]
 impl ReplicaSidecars for OpenImage {
-    /// The worker has a limit of its own.
-    async fn read(&self, sidecar: Sidecar, _bytes_max: u64) -> Result<Option<Vec<u8>>, SidecarError> {
-        // A writer may give up the session that this is for. Abandoning the request would kill the worker.
+    /// The storage's client has a limit of its own.
+    async fn read(&self, sidecar: SidecarKind, _bytes_max: u64) -> Result<Option<Vec<u8>>, SidecarError> {
+        // A writer may give up the session that this is for. Abandoning the request would lose the image.
         let control = self.control.clone();
-        let reading = TaskTracker::new().spawn(async move { control.read_sidecar(in_rados(sidecar)).await });
+        let reading = TaskTracker::new().spawn(async move { control.read_sidecar(sidecar).await });
         let content = reading.await.map_err(|error| SidecarError::Interrupted(error.into()))?;
         content.map_err(|error| self.sidecar_error(error))
     }
 
     async fn write_log(&self, offset: usize, bytes: Bytes, _sync: bool) -> Result<(), SidecarError> {
-        let log = in_rados(Sidecar::ActivityLog);
-        self.control.write_sidecar(log, offset, &bytes).await.map_err(|error| self.sidecar_error(error))
+        let log = SidecarKind::ActivityLog;
+        self.control.write_sidecar(log, offset, bytes).await.map_err(|error| self.sidecar_error(error))
     }
 
-    async fn replace(&self, sidecar: Sidecar, bytes: Bytes) -> Result<(), SidecarError> {
-        self.control.replace_sidecar(in_rados(sidecar), &bytes).await.map_err(|error| self.sidecar_error(error))
+    async fn replace(&self, sidecar: SidecarKind, bytes: Bytes) -> Result<(), SidecarError> {
+        self.control.replace_sidecar(sidecar, bytes).await.map_err(|error| self.sidecar_error(error))
     }
 
-    async fn remove(&self, sidecar: Sidecar) -> Result<(), SidecarError> {
-        self.control.remove_sidecar(in_rados(sidecar)).await.map_err(|error| self.sidecar_error(error))
+    async fn remove(&self, sidecar: SidecarKind) -> Result<(), SidecarError> {
+        self.control.remove_sidecar(sidecar).await.map_err(|error| self.sidecar_error(error))
     }
 
-    /// Ceph loses no write silently, so the only cause is a damaged log, which the next session finds again.
+    /// Shared storage loses no write silently, so the only cause is a damaged log, which the next session finds again.
     async fn mark_failed(&self, _reason: String) -> Result<(), SidecarError> {
         Ok(())
     }
 }
 
-fn in_rados(sidecar: Sidecar) -> pollux_rbd::Sidecar {
-    match sidecar {
-        Sidecar::ActivityLog => pollux_rbd::Sidecar::ActivityLog,
-        Sidecar::UndoJournal => pollux_rbd::Sidecar::UndoJournal,
-    }
-}
-
 impl LentData {
-    fn data(&mut self) -> &mut RbdReplica {
-        self.data.as_mut().expect("it is returned only when dropped")
+    fn data(&mut self) -> &mut dyn ImageData {
+        self.data.as_deref_mut().expect("it is returned only when dropped")
     }
 }
 
 impl BlockBackend for LentData {
     fn size(&self) -> u64 {
-        self.data.as_ref().map_or(0, RbdReplica::size)
+        self.data.as_ref().map_or(0, |data| data.size())
     }
 
     fn refresh_size(&mut self) -> u64 {
@@ -134,7 +129,7 @@ impl BlockBackend for LentData {
     }
 
     fn fast_zeroes(&self) -> bool {
-        true
+        self.data.as_ref().is_some_and(|data| data.fast_zeroes())
     }
 
     fn submit(&mut self, tag: DiskOpTag, operation: DiskOp) {

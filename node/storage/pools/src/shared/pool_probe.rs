@@ -3,18 +3,17 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use parking_lot::Mutex;
-use pollux_rbd::CephPoolSpace;
-use pollux_state::{id::PoolId, shared_pool::CephPool};
+use pollux_state::{id::PoolId, shared_pool::SharedStorage};
 use pollux_wire::rpc_error_codes::RemoteError;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::ceph_client::SharedPoolError;
+use super::error::SharedPoolError;
 use crate::{NodeStorage, PoolCapacity, PoolUsage};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// The age at which a response no longer counts.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
-/// The wait after which a new worker is started. An old one retries its connections only rarely.
+/// The wait after which a probe is given up, with its connection. An old one is retried only rarely.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The last result of each pool's probe.
@@ -26,11 +25,11 @@ pub(crate) struct PoolProbes {
 #[derive(Debug)]
 struct ProbeResult {
     at: Instant,
-    space: Result<Option<CephPoolSpace>, SharedPoolError>,
+    space: Result<PoolCapacity, SharedPoolError>,
 }
 
 impl PoolProbes {
-    fn record(&self, pool: PoolId, space: Result<Option<CephPoolSpace>, SharedPoolError>) {
+    fn record(&self, pool: PoolId, space: Result<PoolCapacity, SharedPoolError>) {
         self.by_pool.lock().insert(pool, ProbeResult { at: Instant::now(), space });
     }
 
@@ -47,8 +46,7 @@ impl NodeStorage {
         let usage = |(pool, ProbeResult { at, space }): (&PoolId, &ProbeResult)| {
             let space = match space {
                 Ok(_) if at.elapsed() > SILENCE_MAX => Err(SharedPoolError::Timeout(at.elapsed())),
-                Ok(space) => Ok(space.map(capacity).unwrap_or_default()),
-                Err(error) => Err(error.clone()),
+                space => space.clone(),
             };
             PoolUsage { pool: *pool, space: space.map_err(|error| RemoteError(error.to_string())) }
         };
@@ -56,25 +54,12 @@ impl NodeStorage {
     }
 
     /// Never returns.
-    pub(crate) async fn probe_shared_pool(&self, pool: PoolId, ceph: &CephPool) {
+    pub(crate) async fn probe_shared_pool(&self, pool: PoolId, storage: &SharedStorage) {
+        let client = self.inner.shared_clients.get(storage);
         loop {
-            let error = match self.inner.ceph.connect(ceph).await {
-                Ok(worker) => loop {
-                    match timeout(PROBE_TIMEOUT, worker.probe()).await {
-                        Ok(Ok(space)) => self.inner.probes.record(pool, Ok(space)),
-                        Ok(Err(error)) => break error.into(),
-                        Err(_) => break SharedPoolError::Timeout(PROBE_TIMEOUT),
-                    }
-                    sleep(PROBE_INTERVAL).await;
-                },
-                Err(error) => error,
-            };
-            self.inner.probes.record(pool, Err(error));
+            let space = timeout(PROBE_TIMEOUT, client.probe()).await;
+            self.inner.probes.record(pool, space.unwrap_or(Err(SharedPoolError::Timeout(PROBE_TIMEOUT))));
             sleep(PROBE_INTERVAL).await;
         }
     }
-}
-
-fn capacity(CephPoolSpace { stored, free }: CephPoolSpace) -> PoolCapacity {
-    PoolCapacity { size: stored.saturating_add(free), free, used: stored, ..PoolCapacity::default() }
 }

@@ -10,7 +10,7 @@ use pollux_disk::IoBuffer;
 use rustix::io::Errno;
 
 use super::{
-    library::{CephLibrary, ConfigOption, Handle, c_string, check, copy_string},
+    library::{CephLibrary, ConfigOption, Handle, Watcher, c_string, check, copy_string},
     rados::RadosPool,
 };
 use crate::io_protocol::{IoKind, IoRequest};
@@ -18,16 +18,20 @@ use crate::io_protocol::{IoKind, IoRequest};
 const FEATURE_LAYERING: u64 = 1 << 0;
 const FEATURE_EXCLUSIVE_LOCK: u64 = 1 << 2;
 const FEATURE_OBJECT_MAP: u64 = 1 << 3;
+const FEATURE_FAST_DIFF: u64 = 1 << 4;
 const FEATURE_DEEP_FLATTEN: u64 = 1 << 5;
 const FEATURE_JOURNALING: u64 = 1 << 6;
 /// The features of new images.
 const FEATURES: u64 = FEATURE_LAYERING | FEATURE_EXCLUSIVE_LOCK | FEATURE_DEEP_FLATTEN;
 /// With an object map, a read of a hole reaches no OSD, and so fences nothing. With a journal, librbd replays the
 /// writes of a former client.
-const UNSAFE_FEATURES: [(u64, &str); 2] = [(FEATURE_OBJECT_MAP, "object-map"), (FEATURE_JOURNALING, "journaling")];
+const UNSAFE_FEATURES: [(u64, &str); 2] = [(FEATURE_JOURNALING, "journaling"), (FEATURE_OBJECT_MAP, OBJECT_MAP)];
+/// The name of the one unsafe feature that can be turned off without loss.
+pub(crate) const OBJECT_MAP: &str = "object-map";
 const LOCK_MODE_EXCLUSIVE: c_int = 0;
 /// Far more than any version has.
 const SETTINGS_MAX: c_int = 1024;
+const WATCHERS_MAX: usize = 64;
 const ID_BYTES_MAX: usize = 128;
 
 /// An open image. Dropping it waits for its requests, and closes it.
@@ -85,6 +89,55 @@ impl Image {
     }
 
     /// Unlike its name, this is never reused.
+    /// Such a client does not count as one of its users.
+    pub(crate) fn open_read_only(pool: RadosPool, name: &str) -> Result<Self, Errno> {
+        let name = c_string(name)?;
+        let mut handle = Handle::NULL;
+        // SAFETY: the pointers are valid for the call. A null snapshot means the image itself.
+        check(unsafe { (pool.library.rbd_open_read_only)(pool.handle, name.as_ptr(), &raw mut handle, ptr::null()) })?;
+        Ok(Self { library: pool.library, handle })
+    }
+
+    pub(crate) fn rename(pool: RadosPool, from: &str, to: &str) -> Result<(), Errno> {
+        let from = c_string(from)?;
+        let to = c_string(to)?;
+        // SAFETY: the strings outlive the call.
+        check(unsafe { (pool.library.rbd_rename)(pool.handle, from.as_ptr(), to.as_ptr()) }).map(drop)
+    }
+
+    /// The address of a client that has it open.
+    pub(crate) fn any_watcher(&self) -> Result<Option<String>, Errno> {
+        let mut watchers = [Watcher { address: ptr::null_mut(), id: 0, cookie: 0 }; WATCHERS_MAX];
+        let mut count = watchers.len();
+        // SAFETY: the library stores at most `count` watchers, and their number. They are freed after the copy.
+        unsafe {
+            check((self.library.rbd_watchers_list)(self.handle, watchers.as_mut_ptr(), &raw mut count))?;
+            let address = (count > 0).then(|| copy_string(watchers[0].address));
+            (self.library.rbd_watchers_list_cleanup)(watchers.as_mut_ptr(), count);
+            Ok(address)
+        }
+    }
+
+    pub(crate) fn has_snapshots(&self) -> Result<bool, Errno> {
+        let mut no_room = [0_u64; 0];
+        let mut count = 0;
+        // SAFETY: with a `count` of 0 the library stores no snapshot, only the room that it needs.
+        match check(unsafe { (self.library.rbd_snap_list)(self.handle, no_room.as_mut_ptr().cast(), &raw mut count) }) {
+            // That includes an entry that ends the list.
+            Ok(_) | Err(Errno::RANGE) => Ok(count > 1),
+            Err(errno) => Err(errno),
+        }
+    }
+
+    pub(crate) fn disable_object_map(&self) -> Result<(), Errno> {
+        let features = self.features()? & (FEATURE_OBJECT_MAP | FEATURE_FAST_DIFF);
+        if features == 0 {
+            return Ok(());
+        }
+        // SAFETY: the image is open.
+        check(unsafe { (self.library.rbd_update_features)(self.handle, features, 0) }).map(drop)
+    }
+
     pub(crate) fn id(&self) -> Result<String, Errno> {
         let mut id = [0; ID_BYTES_MAX];
         // SAFETY: the library writes at most `id.len()` bytes.

@@ -31,6 +31,15 @@ pub(super) struct ConfigOption {
     pub(super) source: c_int,
 }
 
+/// `rbd_image_watcher_t`.
+#[derive(Clone, Copy)]
+#[repr(C)]
+pub(super) struct Watcher {
+    pub(super) address: *mut c_char,
+    pub(super) id: i64,
+    pub(super) cookie: u64,
+}
+
 type Text = *const c_char;
 type CompletionCallback = extern "C" fn(completion: Handle, argument: *mut c_void);
 type ProgressCallback = extern "C" fn(done: u64, total: u64, argument: *mut c_void) -> c_int;
@@ -85,6 +94,12 @@ functions! {
     rbd_list(Handle, *mut u8, *mut usize) -> c_int;
     rbd_remove(Handle, Text) -> c_int;
     rbd_open(Handle, Text, *mut Handle, Text) -> c_int;
+    rbd_open_read_only(Handle, Text, *mut Handle, Text) -> c_int;
+    rbd_rename(Handle, Text, Text) -> c_int;
+    rbd_update_features(Handle, u64, u8) -> c_int;
+    rbd_snap_list(Handle, *mut c_void, *mut c_int) -> c_int;
+    rbd_watchers_list(Handle, *mut Watcher, *mut usize) -> c_int;
+    rbd_watchers_list_cleanup(*mut Watcher, usize);
     rbd_close(Handle) -> c_int;
     rbd_get_id(Handle, *mut u8, usize) -> c_int;
     rbd_get_size(Handle, *mut u64) -> c_int;

@@ -41,6 +41,8 @@ const CLIENT_SETTINGS: [(&str, &str); 9] = [
 pub(super) struct ConnectedPool {
     pub(super) connection: CephConnection,
     pub(super) objects: RadosPool,
+    /// See [`CephAccess::is_unfenced`].
+    pub(super) is_unfenced: bool,
 }
 
 pub(super) fn connect(access: &CephAccess) -> Result<ConnectedPool, RbdError> {
@@ -57,7 +59,7 @@ pub(super) fn connect(access: &CephAccess) -> Result<ConnectedPool, RbdError> {
         Err(Errno::NOENT) => return Err(RbdError::NoSuchPool),
         opened => opened.context("open the pool")?,
     };
-    Ok(ConnectedPool { connection, objects })
+    Ok(ConnectedPool { connection, objects, is_unfenced: access.is_unfenced })
 }
 
 impl ConnectedPool {
@@ -81,7 +83,7 @@ impl ConnectedPool {
     }
 }
 
-fn check_settings(image: &Image) -> Result<(), RbdError> {
+pub(super) fn check_settings(image: &Image) -> Result<(), RbdError> {
     let settings = image.settings().context("read the image's settings")?;
     for (name, required) in REQUIRED_IMAGE_SETTINGS {
         if let Some(found) = settings.get(name)

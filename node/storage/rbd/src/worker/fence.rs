@@ -55,6 +55,17 @@ impl ImageFence {
     }
 }
 
+pub(super) fn lock_owner(image: &Image) -> Result<Option<ClientAddress>, RbdError> {
+    if !image.has_exclusive_lock().context("read the image's features")? {
+        return Ok(None);
+    }
+    match image.lock_owner() {
+        // It is a lock of `rbd lock add`.
+        Err(Errno::BUSY) => Ok(Some(ClientAddress("that `rbd lock list` shows".into()))),
+        owner => Ok(owner.context("find the owner of the image's lock")?.map(ClientAddress)),
+    }
+}
+
 fn object_prefix(image_id: &str) -> String {
     format!("pollux.{image_id}")
 }
@@ -90,6 +101,9 @@ impl BlocklistingStorage for ImageFence {
     }
 
     async fn blocklist(&self, client: &ClientAddress) -> Result<(), RbdError> {
+        if self.pool.is_unfenced {
+            return Ok(());
+        }
         blocklist::add(self.pool.connection, client)
     }
 
@@ -98,14 +112,7 @@ impl BlocklistingStorage for ImageFence {
     }
 
     async fn lock_owner(&self) -> Result<Option<ClientAddress>, RbdError> {
-        if !self.has_lock_feature {
-            return Ok(None);
-        }
-        match self.image().lock_owner() {
-            // It is a lock of `rbd lock add`.
-            Err(Errno::BUSY) => Ok(Some(ClientAddress("that `rbd lock list` shows".into()))),
-            owner => Ok(owner.context("find the owner of the image's lock")?.map(ClientAddress)),
-        }
+        lock_owner(&self.image())
     }
 
     async fn break_lock(&self, owner: &ClientAddress) -> Result<(), RbdError> {

@@ -7,9 +7,11 @@
 use std::{mem, sync::Arc};
 
 use futures::executor::block_on;
+use pollux_disk::SidecarKind;
 use pollux_gateway::{BlocklistingStorage as _, GatewayAccess, GatewayClaim};
 
 use super::{
+    adoption,
     connection::{self, ConnectedPool},
     fence::ImageFence,
     image_io::ImageIo,
@@ -17,7 +19,7 @@ use super::{
     sidecars::SidecarObjects,
 };
 use crate::{
-    control_protocol::{ControlReply, ControlRequest, Sidecar},
+    control_protocol::{ControlReply, ControlRequest},
     error::{CephContext as _, RbdError},
     sys::Image,
 };
@@ -71,6 +73,10 @@ impl Session {
             (ControlRequest::Create { image, size }, SessionState::Connected(pool)) => {
                 pool.create_image(&image, size)?
             }
+            (ControlRequest::Inspect { image }, SessionState::Connected(pool)) => {
+                return Ok((ControlReply::Size(adoption::inspect(*pool, &image)?), Vec::new()));
+            }
+            (ControlRequest::Adopt { from, to }, SessionState::Connected(pool)) => adoption::adopt(*pool, &from, &to)?,
             (ControlRequest::Open { image, claim }, SessionState::Connected(pool)) => {
                 let pool = *pool;
                 return Ok((ControlReply::Size(self.open(pool, image, claim)?), Vec::new()));
@@ -108,8 +114,8 @@ impl Session {
         let size = fence.image().size().context("read the image's size")?;
         self.image_io.start(fence.image());
 
-        let activity_log = SidecarObjects::new(pool.objects, &fence.object_prefix(), Sidecar::ActivityLog);
-        let undo_journal = SidecarObjects::new(pool.objects, &fence.object_prefix(), Sidecar::UndoJournal);
+        let activity_log = SidecarObjects::new(pool.objects, &fence.object_prefix(), SidecarKind::ActivityLog);
+        let undo_journal = SidecarObjects::new(pool.objects, &fence.object_prefix(), SidecarKind::UndoJournal);
         let replica = OpenReplica { fence, access, activity_log, undo_journal };
         self.state = SessionState::Open(Box::new(replica));
         Ok(size)
@@ -131,10 +137,10 @@ impl Session {
 }
 
 impl OpenReplica {
-    fn sidecar(&mut self, sidecar: Sidecar) -> &mut SidecarObjects {
+    fn sidecar(&mut self, sidecar: SidecarKind) -> &mut SidecarObjects {
         match sidecar {
-            Sidecar::ActivityLog => &mut self.activity_log,
-            Sidecar::UndoJournal => &mut self.undo_journal,
+            SidecarKind::ActivityLog => &mut self.activity_log,
+            SidecarKind::UndoJournal => &mut self.undo_journal,
         }
     }
 

@@ -8,11 +8,12 @@
 //!   PREFIX.log.0.0, PREFIX.log.0.1    chunks of slot 0, without gaps
 //! ```
 
+use pollux_disk::SidecarKind;
 use pollux_wire::{cbor_record, limits::EncodedSizeLimit};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    control_protocol::{SIDECAR_BYTES_MAX, Sidecar},
+    control_protocol::SIDECAR_BYTES_MAX,
     error::{CephContext as _, RbdError},
     sys::RadosPool,
 };
@@ -35,10 +36,10 @@ pub(super) struct SidecarObjects {
 }
 
 impl SidecarObjects {
-    pub(super) fn new(pool: RadosPool, prefix: &str, sidecar: Sidecar) -> Self {
+    pub(super) fn new(pool: RadosPool, prefix: &str, sidecar: SidecarKind) -> Self {
         let name = match sidecar {
-            Sidecar::ActivityLog => "log",
-            Sidecar::UndoJournal => "undo",
+            SidecarKind::ActivityLog => "log",
+            SidecarKind::UndoJournal => "undo",
         };
         Self { pool, head_object: format!("{prefix}.{name}"), cached_head: None }
     }

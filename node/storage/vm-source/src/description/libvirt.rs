@@ -272,6 +272,12 @@ fn disk_content(disk: &Element) -> DiskContent {
         let name = source.attribute("volume").to_owned();
         return DiskContent::Volume(StorageVolume { is_proxmox: false, storage: pool.to_owned(), name });
     }
+    if source.attribute("protocol") == "rbd"
+        && !source.child("snapshot").exists()
+        && let Some((pool, image)) = source.attribute("name").rsplit_once('/')
+    {
+        return DiskContent::Rbd { pool: pool.to_owned(), image: image.to_owned() };
+    }
     match source.attribute("protocol") {
         "" => unavailable("it has no file"),
         protocol => unavailable(&format!("it is on {protocol}; map it to a device or export it")),

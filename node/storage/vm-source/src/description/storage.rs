@@ -9,6 +9,8 @@ use super::{StorageVolume, text};
 pub(crate) enum StorageError {
     #[error("the storage {0} is not configured on that host")]
     Unknown(String),
+    #[error("its storage is on Ceph; adopt it with `--adopt {0}=POOL`, map it to a device, or export it to a file")]
+    OnCeph(String),
     #[error("its storage has the type {0}; map the volume to a device, or export it to a file")]
     Unsupported(String),
 }
@@ -69,6 +71,7 @@ fn proxmox_path(StorageVolume { storage, name, .. }: &StorageVolume, text: &str)
             Ok(format!("{directory}/{images}/{}/disk.raw", last_parts(2).trim_end_matches(".raw")))
         }
         ("dir" | "nfs" | "cifs" | "glusterfs" | "btrfs", ..) => Ok(format!("{directory}/{images}/{}", last_parts(2))),
+        ("rbd", ..) => Err(StorageError::OnCeph(storage.clone())),
         _ => Err(StorageError::Unsupported(kind.to_owned())),
     }
 }

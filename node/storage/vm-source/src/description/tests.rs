@@ -102,7 +102,9 @@ fn volumes_are_found_in_the_storage_configuration() {
     let configuration = b"dir: local\n\tpath /var/lib/vz\n\nlvmthin: local-lvm\n\tthinpool data\n\tvgname pve\n";
     let path = |disk: &SourceDisk| match &disk.content {
         DiskContent::Volume(volume) => storage::path_of(volume, configuration).unwrap(),
-        other @ (DiskContent::Blank | DiskContent::File(_) | DiskContent::Unavailable(_)) => panic!("{other:?}"),
+        other @ (DiskContent::Blank | DiskContent::File(_) | DiskContent::Rbd { .. } | DiskContent::Unavailable(_)) => {
+            panic!("{other:?}")
+        }
     };
     let paths: Vec<_> = read(PROXMOX).disks.iter().map(path).collect();
     assert_eq!(paths, ["/var/lib/vz/images/101/vm-101-disk-1.qcow2", "/dev/pve/vm-101-disk-2"]);

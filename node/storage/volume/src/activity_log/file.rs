@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use pollux_disk::SidecarKind;
 use pollux_mirror::ReplicaDirtyBitmaps;
 use pollux_wire::id::Generation;
 
@@ -9,7 +10,7 @@ use super::{
     frames::{self, ActivityLogCorruption, FILE_BYTES_MAX, ReplayedActivityLog},
     ledger::ActivityLogJob,
 };
-use crate::replica_storage::{ReplicaSidecars, Sidecar, SidecarError};
+use crate::replica_storage::{ReplicaSidecars, SidecarError};
 
 /// The reason why a log cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -30,7 +31,7 @@ pub fn empty_activity_log() -> Vec<u8> {
 
 /// Reads the log, and overwrites everything after its end with zeros. Also returns its length.
 pub(crate) async fn open(sidecars: &dyn ReplicaSidecars) -> Result<(ReplayedActivityLog, usize), ActivityLogError> {
-    let bytes = sidecars.read(Sidecar::ActivityLog, FILE_BYTES_MAX).await?.ok_or(ActivityLogError::Missing)?;
+    let bytes = sidecars.read(SidecarKind::ActivityLog, FILE_BYTES_MAX).await?.ok_or(ActivityLogError::Missing)?;
     let length = bytes.len();
     // It may have many megabytes.
     let replaying = tokio::task::spawn_blocking(move || frames::replay(&bytes));
@@ -47,6 +48,6 @@ pub(crate) async fn open(sidecars: &dyn ReplicaSidecars) -> Result<(ReplayedActi
 pub(crate) async fn run_job(sidecars: Arc<dyn ReplicaSidecars>, job: ActivityLogJob) -> Result<(), SidecarError> {
     match job {
         ActivityLogJob::Append { at, bytes, sync } => sidecars.write_log(at, bytes.into(), sync).await,
-        ActivityLogJob::Rewrite { bytes } => sidecars.replace(Sidecar::ActivityLog, bytes.into()).await,
+        ActivityLogJob::Rewrite { bytes } => sidecars.replace(SidecarKind::ActivityLog, bytes.into()).await,
     }
 }

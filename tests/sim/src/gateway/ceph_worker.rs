@@ -2,10 +2,7 @@
 
 use std::{
     cell::{RefCell, RefMut},
-    future::poll_fn,
-    pin::Pin,
     rc::Rc,
-    task::{Context, Poll, Waker},
 };
 
 use pollux_gateway::{
@@ -14,42 +11,27 @@ use pollux_gateway::{
 
 use super::{
     GatewayMilestone, GatewayNegativeControl,
-    ceph_model::{BLOCKS, CephModel, CephRefusal},
+    ceph_model::{CephModel, CephRefusal},
+    oracle::BLOCKS,
+    storage_model::{REQUESTS_MAX, WorkerLife, next_request},
 };
 use crate::SeededSimRng;
-
-/// Reads and writes of one gateway, at most.
-const REQUESTS_MAX: u64 = 20;
-
-/// Each step makes one request.
-pub(super) struct Worker {
-    life: Pin<Box<dyn Future<Output = Result<(), CephRefusal>>>>,
-    pub(super) is_hung: bool,
-}
 
 struct ModelClient {
     ceph: Rc<RefCell<CephModel>>,
     address: ClientAddress,
 }
 
-impl Worker {
-    pub(super) fn start(ceph: Rc<RefCell<CephModel>>, claim: GatewayClaim, rng: SeededSimRng) -> Self {
-        let address = ceph.borrow_mut().connect(claim);
-        Self { life: Box::pin(ModelClient { ceph, address }.live(claim, rng)), is_hung: false }
-    }
-
-    /// `Ready`: it has exited, as it does at any refusal.
-    pub(super) fn step(&mut self) -> Poll<()> {
-        self.life.as_mut().poll(&mut Context::from_waker(Waker::noop())).map(drop)
-    }
+pub(super) fn start(ceph: Rc<RefCell<CephModel>>, claim: GatewayClaim, rng: SeededSimRng) -> WorkerLife {
+    let address = ceph.borrow_mut().connect(claim);
+    Box::pin(async move {
+        let _ = ModelClient { ceph, address }.live(claim, rng).await;
+    })
 }
 
 impl ModelClient {
-    /// Lets anything happen before the next request.
     async fn next_request(&self) -> RefMut<'_, CephModel> {
-        let mut has_waited = false;
-        poll_fn(|_| if std::mem::replace(&mut has_waited, true) { Poll::Ready(()) } else { Poll::Pending }).await;
-        self.ceph.borrow_mut()
+        next_request(&self.ceph).await
     }
 
     async fn live(self, claim: GatewayClaim, mut rng: SeededSimRng) -> Result<(), CephRefusal> {
@@ -57,11 +39,14 @@ impl ModelClient {
             Ok(access) => access,
             Err(TakeoverError::Storage(refusal)) => return Err(refusal),
             Err(TakeoverError::Superseded(_)) => {
-                self.ceph.borrow_mut().outcome.milestones.reach(GatewayMilestone::Superseded);
+                self.ceph.borrow_mut().oracle.reach(GatewayMilestone::Superseded);
                 return Ok(());
             }
             Err(TakeoverError::ForeignLock(owner)) => {
-                self.ceph.borrow_mut().report_violation(format!("the lock of {owner} was taken for a foreign one"));
+                self.ceph
+                    .borrow_mut()
+                    .oracle
+                    .report_violation(format!("the lock of {owner} was taken for a foreign one"));
                 return Ok(());
             }
         };
@@ -77,11 +62,11 @@ impl ModelClient {
             }
         }
 
-        if self.ceph.borrow().control != Some(GatewayNegativeControl::ReleaseBeforeDrain) {
+        if !self.ceph.borrow().oracle.has(GatewayNegativeControl::ReleaseBeforeDrain) {
             while self.next_request().await.has_writes_in_flight(&self.address) {}
         }
         release(&self, access).await?;
-        self.ceph.borrow_mut().outcome.milestones.reach(GatewayMilestone::Released);
+        self.ceph.borrow_mut().oracle.reach(GatewayMilestone::Released);
         Ok(())
     }
 }

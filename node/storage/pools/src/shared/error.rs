@@ -1,0 +1,50 @@
+//! The errors of shared pools.
+
+use std::time::Duration;
+
+use pollux_nfs::NfsError;
+use pollux_rbd::RbdError;
+
+/// The reason why this host cannot use a shared pool, or a replica in it.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum SharedPoolError {
+    #[error("no reachable host has the key of the Ceph user")]
+    NoKey,
+    #[error("the storage has not responded for {} s", .0.as_secs())]
+    Timeout(Duration),
+    #[error("this node is not its gateway")]
+    NotGateway,
+    #[error("the storage does not shut a host out when another takes over")]
+    FenceFailed,
+    #[error("it is not a raw image; only those can be adopted")]
+    NotRaw,
+    #[error("{}", pollux_wire::rpc_error_codes::error_chain(.0))]
+    Io(pollux_disk::DiskError),
+    #[error(transparent)]
+    Rbd(#[from] RbdError),
+    #[error(transparent)]
+    Nfs(#[from] NfsError),
+}
+
+impl SharedPoolError {
+    /// True if no connection was made, so that nothing was changed.
+    #[must_use]
+    pub fn is_unreachable(&self) -> bool {
+        matches!(self, Self::Rbd(RbdError::Unreachable) | Self::Nfs(NfsError::Unreachable(_)))
+    }
+
+    /// True if there is no such image.
+    #[must_use]
+    pub fn is_missing(&self) -> bool {
+        matches!(self, Self::Rbd(RbdError::NoSuchImage) | Self::Nfs(NfsError::NoSuchFile(_)))
+    }
+
+    pub(super) fn is_damaged(&self) -> bool {
+        matches!(self, Self::Rbd(RbdError::Damaged(_)) | Self::Nfs(NfsError::Damaged(_)))
+    }
+
+    pub(super) fn is_pool_full(&self) -> bool {
+        matches!(self, Self::Rbd(error) if error.is_pool_full())
+            || matches!(self, Self::Nfs(error) if error.is_pool_full())
+    }
+}

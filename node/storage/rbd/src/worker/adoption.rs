@@ -1,0 +1,53 @@
+//! Makes another program's image a replica, without copying it.
+
+use rustix::io::Errno;
+
+use super::connection::{ConnectedPool, check_settings};
+use crate::{
+    error::{CephContext as _, RbdError},
+    sys::{Image, OBJECT_MAP},
+};
+
+/// Checks that an image can be adopted, and returns its size in bytes.
+pub(super) fn inspect(pool: ConnectedPool, name: &str) -> Result<u64, RbdError> {
+    let image = open_read_only(pool, name)?;
+    if let Some(client) = image.any_watcher().context("list the image's users")? {
+        return Err(RbdError::InUse(client));
+    }
+    if let Some(owner) = super::fence::lock_owner(&image)? {
+        return Err(RbdError::ForeignLock(owner));
+    }
+    // Ceph would refuse to delete it, and nothing here would show why.
+    if image.has_snapshots().context("list the image's snapshots")? {
+        return Err(RbdError::HasSnapshots);
+    }
+
+    check_settings(&image)?;
+    let unsafe_feature = image.unsafe_feature().context("read the image's features")?;
+    if let Some(feature) = unsafe_feature.filter(|feature| *feature != OBJECT_MAP) {
+        return Err(RbdError::UnsafeFeature(feature.into()));
+    }
+    // Images of format 1 have none.
+    image.id().context("read the image's ID")?;
+    image.size().context("read the image's size")
+}
+
+/// Renames an image, unless an earlier attempt has. The rename comes last, so a failure leaves it to its old owner.
+pub(super) fn adopt(pool: ConnectedPool, from: &str, to: &str) -> Result<(), RbdError> {
+    match open_read_only(pool, to) {
+        Err(RbdError::NoSuchImage) => {}
+        renamed => return renamed.map(drop),
+    }
+    inspect(pool, from)?;
+    let image = Image::open(pool.objects, from).context("open the image")?;
+    image.disable_object_map().context("turn the image's object map off")?;
+    drop(image);
+    Image::rename(pool.objects, from, to).context("rename the image")
+}
+
+fn open_read_only(pool: ConnectedPool, name: &str) -> Result<Image, RbdError> {
+    match Image::open_read_only(pool.objects, name) {
+        Err(Errno::NOENT) => Err(RbdError::NoSuchImage),
+        opened => opened.context("open the image"),
+    }
+}

@@ -1,0 +1,177 @@
+//! Real Ceph and NFS servers behind the pool `shared`, and a VM that writes to it.
+
+use std::{fs, time::Duration};
+
+use nix::fcntl::posix_fallocate;
+use pollux_lab::{LabCeph, LabNfs};
+use pollux_system_tests::{ADDRESS, SETTLE, TestCluster, TestGuestClient, wait_for, wait_until};
+use serde_json::Value;
+
+pub(crate) const BLOCKS: u32 = 512;
+pub(crate) const RATE: u32 = 50;
+/// It covers the 20 s for which a request is repeated, and the storage's return.
+pub(crate) const OUTAGE_TIMEOUT: Duration = Duration::from_secs(120);
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Kind {
+    Ceph,
+    Nfs,
+}
+
+pub(crate) enum Storage {
+    Ceph(LabCeph),
+    Nfs(LabNfs),
+}
+
+/// Makes the tests `NAME::on_ceph` and `NAME::on_nfs` of each function, which takes a [`Kind`]. The attributes are those of
+/// the second.
+macro_rules! on_both_kinds {
+    ($($(#[$on_nfs:meta])* $name:ident,)*) => {$(
+        mod $name {
+            #[test]
+            #[ignore = "needs Ceph: deploy/test --all"]
+            fn on_ceph() {
+                super::$name(crate::shared_storage::Kind::Ceph);
+            }
+
+            #[test]
+            $(#[$on_nfs])*
+            fn on_nfs() {
+                super::$name(crate::shared_storage::Kind::Nfs);
+            }
+        }
+    )*};
+}
+pub(crate) use on_both_kinds;
+
+impl Storage {
+    pub(crate) fn start(cluster: &TestCluster, kind: Kind) -> Self {
+        match kind {
+            Kind::Ceph => Self::Ceph(cluster.lab().start_ceph(1).unwrap()),
+            Kind::Nfs => Self::Nfs(cluster.lab().start_nfs().unwrap()),
+        }
+    }
+
+    /// The command that adds it as the pool `shared`.
+    pub(crate) fn add_command(&self) -> String {
+        match self {
+            Self::Ceph(ceph) => {
+                format!(
+                    "pool add shared rbd://vms --conf {} --keyring {}",
+                    ceph.conf().display(),
+                    ceph.keyring().display()
+                )
+            }
+            Self::Nfs(nfs) => format!("pool add shared {}", nfs.url()),
+        }
+    }
+
+    pub(crate) fn cut_off(&self, nodes: &[&str]) {
+        match self {
+            Self::Ceph(ceph) => ceph.cut_off(nodes).unwrap(),
+            Self::Nfs(nfs) => nfs.cut_off(nodes).unwrap(),
+        }
+    }
+
+    pub(crate) fn set_down(&mut self, is_down: bool) {
+        match (self, is_down) {
+            (Self::Ceph(ceph), true) => ceph.kill_osd(0).unwrap(),
+            (Self::Ceph(ceph), false) => ceph.start_osd(0).unwrap(),
+            (Self::Nfs(nfs), true) => nfs.kill_server().unwrap(),
+            (Self::Nfs(nfs), false) => nfs.start_server().unwrap(),
+        }
+    }
+
+    /// Leaves no room for a block that has not been written yet, or frees the room again.
+    pub(crate) fn set_full(&self, is_full: bool) {
+        match self {
+            Self::Ceph(ceph) => {
+                drop(ceph.run(&format!("ceph osd pool set-quota vms max_bytes {}", u8::from(is_full))).unwrap())
+            }
+            Self::Nfs(nfs) if is_full => {
+                let filler = fs::File::create(nfs.export().join("filler")).unwrap();
+                let mut end = 0;
+                for step in [1 << 30, 1 << 20, 4096] {
+                    while posix_fallocate(&filler, end, step).is_ok() {
+                        end += step;
+                    }
+                }
+            }
+            Self::Nfs(nfs) => fs::File::create(nfs.export().join("filler")).map(drop).unwrap(),
+        }
+    }
+
+    /// The RBD images, or the raw files in the export itself.
+    pub(crate) fn images(&self) -> Vec<String> {
+        match self {
+            Self::Ceph(ceph) => ceph.run("rbd ls vms").unwrap().lines().map(str::to_owned).collect(),
+            Self::Nfs(_) => self.objects().into_iter().filter(|name| name.ends_with(".raw")).collect(),
+        }
+    }
+
+    /// The RADOS objects, or the files in the export itself.
+    pub(crate) fn objects(&self) -> Vec<String> {
+        match self {
+            Self::Ceph(ceph) => ceph.run("rados -p vms ls").unwrap().lines().map(str::to_owned).collect(),
+            Self::Nfs(nfs) => fs::read_dir(nfs.export())
+                .unwrap()
+                .map(|file| file.unwrap().file_name().into_string().unwrap())
+                .collect(),
+        }
+    }
+
+    /// Checks the number of clients on the blocklist, which only Ceph has.
+    #[track_caller]
+    pub(crate) fn assert_blocklisted(&self, count: usize) {
+        if let Self::Ceph(ceph) = self {
+            let blocklist = ceph.run("ceph osd blocklist ls").unwrap();
+            assert_eq!(blocklist.lines().filter(|line| line.contains("10.77.0.")).count(), count, "{blocklist}");
+        }
+    }
+}
+
+/// Three nodes with the pool `shared`.
+pub(crate) fn start(kind: Kind) -> (TestCluster, Storage) {
+    let cluster = TestCluster::start(3);
+    let storage = Storage::start(&cluster, kind);
+    let pool: Value = cluster.run("n2", &storage.add_command()).json();
+    assert_eq!((&pool["place"], &pool["is_shared"]), (&"shared".into(), &true.into()), "{pool}");
+    (cluster, storage)
+}
+
+/// Boots `web` on n1 with the volume `data` in `shared`, and has it write.
+pub(crate) fn boot(cluster: &TestCluster) -> (TestGuestClient, String) {
+    let _: Value = cluster.run("n3", "volume create data --size 64M --pool shared").json();
+    let guest = cluster.create_vm("web", "n1", ADDRESS, &["--volume", "data"]);
+    let boot = guest.boot_id();
+    guest.start_disk_workload(BLOCKS, RATE);
+    guest.wait_disk_progress(SETTLE);
+    (guest, boot)
+}
+
+pub(crate) fn replicas(cluster: &TestCluster, via: &str) -> Vec<Value> {
+    let volume: Value = cluster.run(via, "volume show data").json();
+    volume["replicas"].as_array().unwrap().clone()
+}
+
+pub(crate) fn wait_gateway(cluster: &TestCluster, what: &str, condition: impl Fn(&str) -> bool) {
+    wait_until(what, || replicas(cluster, "n3"), |replicas| replicas[0]["gateway"].as_str().is_some_and(&condition));
+}
+
+pub(crate) fn has_logged(cluster: &TestCluster, text: &str) -> bool {
+    cluster.nodes().iter().any(|node| fs::read_to_string(cluster.dir(node).join("daemon.log")).unwrap().contains(text))
+}
+
+/// The guest has not rebooted, has seen no I/O error, and finds all that it wrote.
+pub(crate) fn check_guest(guest: &TestGuestClient, boot: &str) {
+    guest.wait_disk_progress(SETTLE);
+    guest.check_disk();
+    assert_eq!(guest.boot_id(), boot);
+}
+
+pub(crate) fn wait_paused(cluster: &TestCluster) {
+    wait_for("the guest to pause", OUTAGE_TIMEOUT, || {
+        let vm = cluster.vm("n2", "web");
+        if vm.trouble.is_some() { Ok(()) } else { Err(format!("{vm:?}")) }
+    });
+}
