@@ -358,6 +358,12 @@ impl Replica {
 }
 
 impl Volume {
+    /// The generation of a replica's gateway; `None` unless that is shared.
+    #[must_use]
+    pub fn gateway_generation(&self, replica: ReplicaId) -> Option<Generation> {
+        Some(self.replicas.get(&replica)?.gateway?.generation)
+    }
+
     /// The serial number that guests see.
     #[must_use]
     pub fn serial(&self) -> String {

@@ -3,12 +3,12 @@
 use pollux_system_tests::{TestCluster, exit};
 use serde_json::Value;
 
-use crate::shared_storage::{Kind, Storage, boot, check_guest, start};
+use crate::shared_storage::{CEPH, Storage, add_command, assert_blocklisted, boot, check_guest, images, start};
 
 #[test]
 #[ignore = "needs Ceph: deploy/test --all"]
 fn user_is_replaced_while_a_guest_runs() {
-    let (cluster, storage) = start(Kind::Ceph);
+    let (cluster, storage) = start(CEPH);
     let Storage::Ceph(ceph) = &storage else { unreachable!() };
     let (guest, boot) = boot(&cluster);
 
@@ -21,16 +21,16 @@ fn user_is_replaced_while_a_guest_runs() {
 
     check_guest(&guest, &boot);
     // Those of the two fence tests.
-    storage.assert_blocklisted(2);
+    assert_blocklisted(&storage, 2);
 }
 
 #[test]
 #[ignore = "needs Ceph: deploy/test --all"]
 fn pool_is_refused_unless_its_fence_holds() {
     let cluster = TestCluster::start(2);
-    let storage = Storage::start(&cluster, Kind::Ceph);
+    let storage = Storage::start(cluster.lab(), CEPH).unwrap();
     let Storage::Ceph(ceph) = &storage else { unreachable!() };
-    let add = storage.add_command();
+    let add = add_command(&storage);
     let refused = |line: &str, named: &[&str]| {
         let output = cluster.run("n1", line);
         assert!(named.iter().all(|text| output.err.contains(text)), "{}", output.err);
@@ -43,7 +43,7 @@ fn pool_is_refused_unless_its_fence_holds() {
     ceph.cut_off(&[]).unwrap();
     ceph.run("ceph auth get-or-create client.weak mon allow\tr osd profile\trbd -o weak.keyring").unwrap();
     refused(&add.replace("pollux.keyring", "weak.keyring"), &["may not", "profile rbd"]);
-    assert_eq!(storage.images(), [""; 0]);
+    assert_eq!(images(&storage), [""; 0]);
 
     let _ = cluster.run("n1", &add).code(exit::OK);
     cluster.run("n2", &add).assert_refused(exit::CONFLICT, &["shared"]);

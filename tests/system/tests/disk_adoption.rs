@@ -8,10 +8,10 @@ use std::{
     process::Stdio,
 };
 
-use pollux_system_tests::{exit, wait_true};
+use pollux_system_tests::{exit, wait_true, wait_until};
 use serde_json::Value;
 
-use crate::shared_storage::{Kind, Storage, on_both_kinds, start};
+use crate::shared_storage::{Kind, Storage, images, on_both_kinds, start};
 
 on_both_kinds! {
     disk_is_adopted_without_a_copy_unless_it_is_in_use,
@@ -70,7 +70,8 @@ fn disk_is_adopted_without_a_copy_unless_it_is_in_use(kind: Kind) {
         user.wait().unwrap();
 
         ceph.run("rbd snap create --no-progress vms/vm-100-disk-0@before").unwrap();
-        assert!(import("old=shared").err.contains("has snapshots"));
+        // Ceph takes a moment to forget that client.
+        wait_until("the next refusal", || import("old=shared").err, |refusal| refusal.contains("has snapshots"));
         ceph.run("rbd snap purge --no-progress vms/vm-100-disk-0").unwrap();
     }
     let _ = import("old=shared --dry-run").code(exit::OK);
@@ -78,9 +79,9 @@ fn disk_is_adopted_without_a_copy_unless_it_is_in_use(kind: Kind) {
 
     let _ = import("old=shared").code(exit::OK);
 
-    let images = storage.images();
-    assert!(images.len() == 2 && images.iter().all(|image| image.starts_with("pollux-")), "{images:?}");
-    assert!(images.iter().any(|image| identity(&storage, image) == before), "it was renamed");
+    let names = images(&storage);
+    assert!(names.len() == 2 && names.iter().all(|image| image.starts_with("pollux-")), "{names:?}");
+    assert!(names.iter().any(|image| identity(&storage, image) == before), "it was renamed");
     for volume in ["web", "web-disk2"] {
         let exported = dir.path().join(format!("{volume}.raw"));
         let _ = cluster.run("n3", &format!("volume export {volume} --to {}", exported.display())).code(exit::OK);
@@ -96,5 +97,5 @@ fn disk_is_adopted_without_a_copy_unless_it_is_in_use(kind: Kind) {
     for line in ["vm stop web --force", "vm delete web --volumes --now --yes"] {
         let _ = cluster.run("n2", line).code(exit::OK);
     }
-    wait_true("the image to be deleted with its volume", || storage.images().is_empty());
+    wait_true("the image to be deleted with its volume", || images(&storage).is_empty());
 }

@@ -58,6 +58,7 @@ mod screen;
 mod scrub;
 mod secure_boot;
 mod self_healing;
+mod shared_lockstep;
 mod shared_pools;
 mod shared_storage;
 mod snapshots;

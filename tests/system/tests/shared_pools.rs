@@ -8,8 +8,8 @@ use serde_json::Value;
 use crate::{
     backups::{add_vault, back_up, write_payload},
     shared_storage::{
-        BLOCKS, Kind, OUTAGE_TIMEOUT, RATE, boot, check_guest, has_logged, on_both_kinds, replicas, start,
-        wait_gateway, wait_paused,
+        BLOCKS, Kind, OUTAGE_TIMEOUT, RATE, assert_blocklisted, boot, check_guest, has_logged, images, objects,
+        on_both_kinds, replicas, set_full, start, wait_gateway, wait_paused,
     },
 };
 
@@ -32,8 +32,8 @@ on_both_kinds! {
 fn vm_migrates_and_restarts_without_a_copy(kind: Kind) {
     let (cluster, storage) = start(kind);
     // That is the fence test's.
-    storage.assert_blocklisted(1);
-    assert_eq!(storage.images(), [""; 0]);
+    assert_blocklisted(&storage, 1);
+    assert_eq!(images(&storage), [""; 0]);
     let (guest, boot) = boot(&cluster);
 
     for to in ["n2", "n3", "n1"] {
@@ -53,14 +53,14 @@ fn vm_migrates_and_restarts_without_a_copy(kind: Kind) {
     let _ = cluster.run("n2", "vm start web --node n2 --wait").code(exit::OK);
     guest.wait_reboot(&boot, SETTLE);
     assert!(guest.adopt_disk(BLOCKS) >= flushed);
-    assert_eq!(storage.images().len(), 1);
+    assert_eq!(images(&storage).len(), 1);
 
     let _ = cluster.run("n2", "vm stop web --force").code(exit::OK);
     let _ = cluster.run("n2", "volume detach data").code(exit::OK);
     let _ = cluster.run("n2", "volume delete data --now --yes").code(exit::OK);
-    wait_true("the image to be deleted", || storage.images().is_empty());
-    wait_true("its objects to be deleted", || !storage.objects().concat().contains("pollux"));
-    storage.assert_blocklisted(1);
+    wait_true("the image to be deleted", || images(&storage).is_empty());
+    wait_true("its objects to be deleted", || !objects(&storage).concat().contains("pollux"));
+    assert_blocklisted(&storage, 1);
     let _ = cluster.run("n1", "pool remove shared").code(exit::OK);
 }
 
@@ -71,16 +71,16 @@ fn frozen_host_is_fenced_and_its_vm_restarts_elsewhere(kind: Kind) {
 
     let flushed = guest.flush_disk();
     // Its next writes stay in the host's sockets.
-    storage.cut_off(&["n1"]);
+    storage.cut_off(&["n1"]).unwrap();
     wait_true("a write in flight", || cluster.run("n3", "volume show data").json::<Value>()["open_requests"] != 0);
     cluster.pause("n1");
     let _ = cluster.wait_running_elsewhere("n3", "n1");
     let after = guest.wait_reboot(&boot, SETTLE);
     assert!(guest.adopt_disk(BLOCKS) >= flushed, "what was flushed is on the disk");
     guest.start_disk_workload(BLOCKS, RATE);
-    storage.assert_blocklisted(2);
+    assert_blocklisted(&storage, 2);
 
-    storage.cut_off(&[]);
+    storage.cut_off(&[]).unwrap();
     cluster.resume("n1");
     wait_for("the former owner to have nothing of it", SETTLE, || cluster.check_vm_count("n1", 0));
     check_guest(&guest, &after);
@@ -91,7 +91,7 @@ fn host_without_a_path_to_the_storage_keeps_its_guest_running(kind: Kind) {
     let (cluster, storage) = start(kind);
     let (guest, boot) = boot(&cluster);
 
-    storage.cut_off(&["n1"]);
+    storage.cut_off(&["n1"]).unwrap();
     wait_gateway(&cluster, "a stand-in", |gateway| gateway != "n1");
     check_guest(&guest, &boot);
     let pools: Value = cluster.run("n2", "pool list").json();
@@ -101,7 +101,7 @@ fn host_without_a_path_to_the_storage_keeps_its_guest_running(kind: Kind) {
     let _: Value = cluster.run("n1", "volume create other --size 4M --pool shared").json();
     let _ = cluster.run("n1", &format!("volume export other --to {}/other", dir.path().display())).code(exit::OK);
 
-    storage.cut_off(&[]);
+    storage.cut_off(&[]).unwrap();
     wait_gateway(&cluster, "the gateway to return", |gateway| gateway == "n1");
     check_guest(&guest, &boot);
     assert_eq!(cluster.vm("n2", "web").owner(), "n1");
@@ -111,7 +111,7 @@ fn guest_pauses_while_the_storage_is_down_or_full(kind: Kind) {
     let (cluster, mut storage) = start(kind);
     let (guest, boot) = boot(&cluster);
 
-    storage.set_down(true);
+    storage.set_down(true).unwrap();
     wait_paused(&cluster);
     let status = cluster.run("n2", "cluster status");
     assert!(status.out.contains("pool shared cannot be used"), "{}", status.out);
@@ -119,16 +119,17 @@ fn guest_pauses_while_the_storage_is_down_or_full(kind: Kind) {
     cluster.add_pools();
     cluster.create_volume("local", "8M", &["n1", "n2"]);
     cluster.wait_in_sync("n3", "local", &["n1", "n2"]);
-    storage.set_down(false);
+    storage.set_down(false).unwrap();
     guest.hello_within(OUTAGE_TIMEOUT);
     check_guest(&guest, &boot);
     assert_eq!(replicas(&cluster, "n3")[0]["gateway"], "n1", "no other host was better off");
 
-    storage.set_full(true);
     // A file system still lets the blocks be overwritten that have been written before.
-    guest.shell("dd if=/dev/urandom of=/dev/vda bs=1M seek=16 count=40 oflag=direct > /dev/null 2>&1 &");
+    let write_new_block = "dd if=/dev/urandom of=/dev/vda bs=4096 count=1 seek=$at oflag=direct";
+    guest.shell(&format!("(for at in $(seq 4096 16383); do {write_new_block}; done) > /dev/null 2>&1 &"));
+    set_full(&storage, true);
     wait_paused(&cluster);
-    storage.set_full(false);
+    set_full(&storage, false);
     guest.hello_within(OUTAGE_TIMEOUT);
     check_guest(&guest, &boot);
 }
@@ -143,7 +144,7 @@ fn disk_moves_between_shared_and_local_pools_and_is_backed_up(kind: Kind) {
         wait_until("the move", || replicas(&cluster, "n3"), |all| all.len() == 1 && all[0]["place"] == to);
         check_guest(&guest, &boot);
     }
-    wait_until("the first image to be deleted", || storage.images(), |images| images.len() == 1);
+    wait_until("the first image to be deleted", || images(&storage), |images| images.len() == 1);
 
     let dir = tempfile::tempdir().unwrap();
     add_vault(&cluster, dir.path());
@@ -154,9 +155,8 @@ fn disk_moves_between_shared_and_local_pools_and_is_backed_up(kind: Kind) {
     assert!(incremental < full / 2, "the changed blocks outlast a change of gateway: {incremental} of {full} bytes");
 
     cluster.run("n2", "snapshot create web before").assert_refused(exit::CONFLICT, &["shared pool shared"]);
-    cluster.run("n2", "vm protect web lockstep").assert_refused(exit::USAGE, &["shared pool shared"]);
     let _ = cluster.run("n2", "vm clone web twin").code(exit::OK);
-    assert_eq!(storage.images().len(), 2);
+    assert_eq!(images(&storage).len(), 2);
 }
 
 fn vm_is_drained_undeleted_and_restored_without_any_local_pool(kind: Kind) {
@@ -180,8 +180,8 @@ fn vm_is_drained_undeleted_and_restored_without_any_local_pool(kind: Kind) {
         guest.shell(&has_payload);
     }
     assert_eq!(replicas(&cluster, "n3")[0]["place"], "shared");
-    assert_eq!(storage.images().len(), 2, "the deleted volume is in the recycle bin");
-    storage.assert_blocklisted(1);
+    assert_eq!(images(&storage).len(), 2, "the deleted volume is in the recycle bin");
+    assert_blocklisted(&storage, 1);
 }
 
 fn vm_is_created_from_an_image_in_the_default_shared_pool(kind: Kind) {

@@ -3,25 +3,15 @@
 use std::{fs, time::Duration};
 
 use nix::fcntl::posix_fallocate;
-use pollux_lab::{LabCeph, LabNfs};
+pub(crate) use pollux_lab::{LabStorage as Storage, LabStorageKind as Kind};
 use pollux_system_tests::{ADDRESS, SETTLE, TestCluster, TestGuestClient, wait_for, wait_until};
 use serde_json::Value;
 
+pub(crate) const CEPH: Kind = Kind::Ceph { osds: 1 };
 pub(crate) const BLOCKS: u32 = 512;
 pub(crate) const RATE: u32 = 50;
 /// It covers the 20 s for which a request is repeated, and the storage's return.
 pub(crate) const OUTAGE_TIMEOUT: Duration = Duration::from_secs(120);
-
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Kind {
-    Ceph,
-    Nfs,
-}
-
-pub(crate) enum Storage {
-    Ceph(LabCeph),
-    Nfs(LabNfs),
-}
 
 /// Makes the tests `NAME::on_ceph` and `NAME::on_nfs` of each function, which takes a [`Kind`]. The attributes are those of
 /// the second.
@@ -31,7 +21,7 @@ macro_rules! on_both_kinds {
             #[test]
             #[ignore = "needs Ceph: deploy/test --all"]
             fn on_ceph() {
-                super::$name(crate::shared_storage::Kind::Ceph);
+                super::$name(crate::shared_storage::CEPH);
             }
 
             #[test]
@@ -44,97 +34,62 @@ macro_rules! on_both_kinds {
 }
 pub(crate) use on_both_kinds;
 
-impl Storage {
-    pub(crate) fn start(cluster: &TestCluster, kind: Kind) -> Self {
-        match kind {
-            Kind::Ceph => Self::Ceph(cluster.lab().start_ceph(1).unwrap()),
-            Kind::Nfs => Self::Nfs(cluster.lab().start_nfs().unwrap()),
-        }
-    }
+/// The command that adds the pool `shared`.
+pub(crate) fn add_command(storage: &Storage) -> String {
+    storage.add_command("shared").join(" ")
+}
 
-    /// The command that adds it as the pool `shared`.
-    pub(crate) fn add_command(&self) -> String {
-        match self {
-            Self::Ceph(ceph) => {
-                format!(
-                    "pool add shared rbd://vms --conf {} --keyring {}",
-                    ceph.conf().display(),
-                    ceph.keyring().display()
-                )
-            }
-            Self::Nfs(nfs) => format!("pool add shared {}", nfs.url()),
+/// Leaves no room for a block that has not been written yet, or frees the room again.
+pub(crate) fn set_full(storage: &Storage, is_full: bool) {
+    match storage {
+        Storage::Ceph(ceph) => {
+            drop(ceph.run(&format!("ceph osd pool set-quota vms max_bytes {}", u8::from(is_full))).unwrap())
         }
-    }
-
-    pub(crate) fn cut_off(&self, nodes: &[&str]) {
-        match self {
-            Self::Ceph(ceph) => ceph.cut_off(nodes).unwrap(),
-            Self::Nfs(nfs) => nfs.cut_off(nodes).unwrap(),
-        }
-    }
-
-    pub(crate) fn set_down(&mut self, is_down: bool) {
-        match (self, is_down) {
-            (Self::Ceph(ceph), true) => ceph.kill_osd(0).unwrap(),
-            (Self::Ceph(ceph), false) => ceph.start_osd(0).unwrap(),
-            (Self::Nfs(nfs), true) => nfs.kill_server().unwrap(),
-            (Self::Nfs(nfs), false) => nfs.start_server().unwrap(),
-        }
-    }
-
-    /// Leaves no room for a block that has not been written yet, or frees the room again.
-    pub(crate) fn set_full(&self, is_full: bool) {
-        match self {
-            Self::Ceph(ceph) => {
-                drop(ceph.run(&format!("ceph osd pool set-quota vms max_bytes {}", u8::from(is_full))).unwrap())
-            }
-            Self::Nfs(nfs) if is_full => {
-                let filler = fs::File::create(nfs.export().join("filler")).unwrap();
-                let mut end = 0;
-                for step in [1 << 30, 1 << 20, 4096] {
-                    while posix_fallocate(&filler, end, step).is_ok() {
-                        end += step;
-                    }
+        Storage::Nfs(nfs) if is_full => {
+            let filler = fs::File::create(nfs.export().join("filler")).unwrap();
+            let mut end = 0;
+            for step in [1 << 30, 1 << 20, 4096] {
+                while posix_fallocate(&filler, end, step).is_ok() {
+                    end += step;
                 }
             }
-            Self::Nfs(nfs) => fs::File::create(nfs.export().join("filler")).map(drop).unwrap(),
+        }
+        Storage::Nfs(nfs) => fs::File::create(nfs.export().join("filler")).map(drop).unwrap(),
+    }
+}
+
+/// The RBD images, or the raw files in the export itself.
+pub(crate) fn images(storage: &Storage) -> Vec<String> {
+    match storage {
+        Storage::Ceph(ceph) => ceph.run("rbd ls vms").unwrap().lines().map(str::to_owned).collect(),
+        Storage::Nfs(_) => objects(storage).into_iter().filter(|name| name.ends_with(".raw")).collect(),
+    }
+}
+
+/// The RADOS objects, or the files in the export itself.
+pub(crate) fn objects(storage: &Storage) -> Vec<String> {
+    match storage {
+        Storage::Ceph(ceph) => ceph.run("rados -p vms ls").unwrap().lines().map(str::to_owned).collect(),
+        Storage::Nfs(nfs) => {
+            fs::read_dir(nfs.export()).unwrap().map(|file| file.unwrap().file_name().into_string().unwrap()).collect()
         }
     }
+}
 
-    /// The RBD images, or the raw files in the export itself.
-    pub(crate) fn images(&self) -> Vec<String> {
-        match self {
-            Self::Ceph(ceph) => ceph.run("rbd ls vms").unwrap().lines().map(str::to_owned).collect(),
-            Self::Nfs(_) => self.objects().into_iter().filter(|name| name.ends_with(".raw")).collect(),
-        }
-    }
-
-    /// The RADOS objects, or the files in the export itself.
-    pub(crate) fn objects(&self) -> Vec<String> {
-        match self {
-            Self::Ceph(ceph) => ceph.run("rados -p vms ls").unwrap().lines().map(str::to_owned).collect(),
-            Self::Nfs(nfs) => fs::read_dir(nfs.export())
-                .unwrap()
-                .map(|file| file.unwrap().file_name().into_string().unwrap())
-                .collect(),
-        }
-    }
-
-    /// Checks the number of clients on the blocklist, which only Ceph has.
-    #[track_caller]
-    pub(crate) fn assert_blocklisted(&self, count: usize) {
-        if let Self::Ceph(ceph) = self {
-            let blocklist = ceph.run("ceph osd blocklist ls").unwrap();
-            assert_eq!(blocklist.lines().filter(|line| line.contains("10.77.0.")).count(), count, "{blocklist}");
-        }
+/// Checks the number of clients on the blocklist, which only Ceph has.
+#[track_caller]
+pub(crate) fn assert_blocklisted(storage: &Storage, count: usize) {
+    if let Storage::Ceph(ceph) = storage {
+        let blocklist = ceph.run("ceph osd blocklist ls").unwrap();
+        assert_eq!(blocklist.lines().filter(|line| line.contains("10.77.0.")).count(), count, "{blocklist}");
     }
 }
 
 /// Three nodes with the pool `shared`.
 pub(crate) fn start(kind: Kind) -> (TestCluster, Storage) {
     let cluster = TestCluster::start(3);
-    let storage = Storage::start(&cluster, kind);
-    let pool: Value = cluster.run("n2", &storage.add_command()).json();
+    let storage = Storage::start(cluster.lab(), kind).unwrap();
+    let pool: Value = cluster.run("n2", &add_command(&storage)).json();
     assert_eq!((&pool["place"], &pool["is_shared"]), (&"shared".into(), &true.into()), "{pool}");
     (cluster, storage)
 }

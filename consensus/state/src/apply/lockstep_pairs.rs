@@ -75,17 +75,6 @@ impl ClusterState {
             return Ok(());
         }
 
-        let mut volumes = spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume));
-        if let Some((volume, pool)) = volumes.find_map(|volume| Some((volume, self.shared_pool_of(volume)?))) {
-            let why = format!(
-                "volume {} is in the shared pool {}, and lockstep needs a replica on each of two nodes; use restart \
-                 protection, or move the volume to local pools",
-                volume.name,
-                self.pool_location(pool)
-            );
-            return Err(Refusal::invalid("protection", why));
-        }
-
         let mut found = Vec::new();
         for volume in spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume)) {
             let locations: Vec<_> = volume.replicas.values().map(|replica| self.pool_location(replica.pool)).collect();
@@ -93,16 +82,24 @@ impl ClusterState {
         }
         let why = format!(
             "lockstep needs two nodes that have a replica of each volume of the VM, but found {}; `pollux volume \
-             replica add VOLUME NODE:POOL` adds one",
-            found.join(", ")
+             replica add VOLUME NODE:POOL` adds one{}",
+            found.join(", "),
+            if self.shared_pools().next().is_some() {
+                ". A shared replica is enough if it is the only one"
+            } else {
+                ""
+            }
         );
         Err(Refusal::invalid("protection", why))
     }
 
     /// The first volume of such a VM without an in-sync replica on that node; the node then cannot be its secondary.
+    /// A shared replica counts for every node that reaches it; beside a local one, only for its gateway.
     #[must_use]
     pub fn unsynced_volume_on(&self, spec: &VmSpec, node: NodeId) -> Option<&Volume> {
-        self.volume_missing_on(spec, node, |volume, replica| volume.in_sync.contains(&replica))
+        self.volume_missing_on(spec, node, |volume, replica| {
+            volume.in_sync.contains(&replica) && self.reaches_shared_replicas(volume, node)
+        })
     }
 
     /// True if that node has a replica of each volume of such a VM, in sync or not.
@@ -118,7 +115,7 @@ impl ClusterState {
         node: NodeId,
         qualifies: impl Fn(&Volume, ReplicaId) -> bool,
     ) -> Option<&Volume> {
-        let counts = |volume: &Volume, id| self.node_of_replica(volume, id) == Some(node) && qualifies(volume, id);
+        let counts = |volume: &Volume, id| self.secondary_would_serve(volume, id, node) && qualifies(volume, id);
         let mut volumes = spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume));
         volumes.find(|volume| !volume.replicas.keys().any(|id| counts(volume, *id)))
     }
@@ -435,8 +432,12 @@ impl LogEntryApplier<'_> {
 
             let what = if pair.is_protecting { "continues without protection" } else { "could not be protected" };
             let secondary = self.node_name(pair.secondary.node);
-            let text =
-                format!("VM {} {what}: volume {} is no longer in sync on {secondary}", vm.spec.name, volume.name);
+            let why = if self.state.reaches_shared_replicas(volume, pair.secondary.node) {
+                format!("volume {} is no longer in sync on {secondary}", volume.name)
+            } else {
+                format!("{secondary} cannot reach the shared pool of volume {}", volume.name)
+            };
+            let text = format!("VM {} {what}: {why}", vm.spec.name);
             let pair = pair.clone();
             // The VM was found a moment ago.
             let _ = self.drop_pair(id, &pair, text);

@@ -139,7 +139,7 @@ impl ClusterState {
             matches!(operation.kind, OperationKind::Migrate { .. }) && operation.ended.is_none()
         };
         let in_sync_on_node =
-            volume.in_sync.iter().filter(|replica| self.node_of_replica(volume, **replica) == Some(node));
+            volume.in_sync.iter().filter(|replica| self.secondary_would_serve(volume, **replica, node));
         in_sync_on_node.eq([&moving.from]) && !self.operations.get(&moving.op).is_some_and(is_running_vm_migration)
     }
 

@@ -47,8 +47,9 @@ impl LogEntryApplier<'_> {
     fn recycle_volume(&mut self, id: VolumeId, expect: Generation) -> Result<(), Refusal> {
         let mut object = self.volume(id)?.clone();
         self.delete_volume(id, expect)?;
-        let is_whole =
-            !object.import_incomplete && object.restore.is_none() && object.pending_replicas().next().is_none();
+        // An adopted image may have been renamed before anything else failed.
+        let has_data = object.pending_replicas().all(|(_, replica)| replica.adopted_image.is_some());
+        let is_whole = !object.import_incomplete && object.restore.is_none() && has_data;
         if is_whole && object.snapshot.is_none() {
             // A node may still hold it for a resync. The new generation ends that hold.
             object.bump_generation();

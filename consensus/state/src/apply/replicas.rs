@@ -112,7 +112,7 @@ impl LogEntryApplier<'_> {
         let Some(vm) = volume.attached_vm.and_then(|vm| self.state.vms.get(&vm)) else { return Ok(()) };
         // `takeover` is set until the new owner confirms that the guest runs. `guest_never_ran`: it has given up.
         let is_failing_over = vm.takeover.is_some_and(|taken| !taken.guest_never_ran);
-        let is_on_new_host = vm.phase.owner().map(|owner| owner.node) == self.state.node_of_replica(volume, replica);
+        let is_on_new_host = vm.phase.owner().map(|owner| owner.node) == self.state.server_of_replica(volume, replica);
         // Older daemons do not refuse this, and every node must reach the same outcome.
         if self.state.level < HEALING_SINCE || !is_failing_over || !is_on_new_host {
             return Ok(());

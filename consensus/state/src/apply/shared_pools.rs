@@ -1,21 +1,22 @@
 //! Adds shared pools, and chooses the gateways of their replicas.
 //!
 //! A gateway follows the volume's writer, in the entry that changes the writer. That needs no lease and no wait,
-//! because the storage fences the previous gateway (safety rule 39).
+//! because the storage fences the previous gateway (safety rule 39). In lockstep the secondary is the gateway instead, for
+//! as long as it may have to undo writes (rule 13).
 
 use alloc::{collections::BTreeSet, format, vec, vec::Vec};
 use core::ops::RangeInclusive;
 
 use super::{ApplyResult, EventSubject, LogEntryApplier, changes::Baseline};
 use crate::{
-    ClusterState,
+    ClusterState, Command, Proposal, VmCommand,
     backup_ids::SecretsId,
     command::{ApplyOutcome, Refusal},
     id::{Generation, NodeId, PoolId, ReplicaId, VolumeId},
     limits::{CEPH_MONITORS_MAX, CEPH_NAME_MAX, NFS_PATH_MAX, POOLS_MAX, SHARED_POOLS_MAX},
     shared_pool::{CephPool, Gateway, SharedStorage},
     validation::check_name,
-    vm::{VmOwnershipPhase, VmStopCause},
+    vm::{Protection, Vm, VmOwnershipPhase, VmStopCause},
     volume::{Pool, Replica, Volume},
 };
 
@@ -64,13 +65,22 @@ impl LogEntryApplier<'_> {
         Ok(ApplyOutcome::Done)
     }
 
-    /// From here on the image belongs to the volume, and is deleted with it.
+    /// From here on the image belongs to the volume, and is deleted with it. A gateway that has failed to rename
+    /// it tries again only if this is repeated: the user may have gone back to the old VM.
     pub(super) fn adopt_image(&mut self, name: &str, size: u64, id: PoolId, image: &str) -> ApplyResult {
         let pool = self.shared_pool(id)?.name.clone();
         check_text("image", image, 1..=NFS_PATH_MAX)?;
         let awaits_image = |replica: &Replica| !replica.is_created && replica.adopted_image.as_deref() == Some(image);
-        if let Some(other) = self.state.volumes_in(id).find(|volume| volume.replicas.values().any(awaits_image)) {
-            return Err(Refusal::wrong_volume_state(other, format!("it is adopting {image} already")));
+        let adopting = self.state.volumes_in(id).find(|volume| volume.replicas.values().any(awaits_image));
+        if let Some(other) = adopting {
+            if other.name != name {
+                return Err(Refusal::wrong_volume_state(other, format!("it is adopting {image} already")));
+            }
+            let volume = other.id;
+            for replica in self.volume_mut(volume)?.replicas.values_mut().filter(|replica| awaits_image(replica)) {
+                replica.failure = None;
+            }
+            return Ok(ApplyOutcome::VolumeCreated(volume));
         }
 
         let volume = self.add_volume(name, size, &[id], Some(image))?;
@@ -103,6 +113,8 @@ impl LogEntryApplier<'_> {
         };
         self.state.pools.insert(id, pool);
         self.record_event(EventSubject::node(by), text);
+        // A secondary without a path cannot stay the gateway.
+        self.end_pairs_without_disks(&self.state.volumes_in(id).filter_map(|volume| volume.attached_vm).collect());
         Ok(ApplyOutcome::Done)
     }
 
@@ -113,7 +125,7 @@ impl LogEntryApplier<'_> {
         for volume in state.gateway_candidates(last).iter().filter_map(|id| state.volumes.get(id)) {
             for (id, replica) in &volume.replicas {
                 let Some(pool) = state.pools.get(&replica.pool).filter(|pool| pool.is_shared()) else { continue };
-                let next = state.next_gateway(volume, pool, replica.gateway, self.proposal.proposer);
+                let next = state.next_gateway(volume, pool, replica.gateway, self.proposal);
                 changes.extend(next.map(|next| (volume.id, *id, next)));
             }
         }
@@ -127,6 +139,17 @@ impl LogEntryApplier<'_> {
         {
             replica.gateway = Some(gateway);
         }
+    }
+}
+
+impl Vm {
+    /// The node that may have to undo writes to its volumes: its secondary, also after that has taken over and until the
+    /// guest runs there. Only its memory has the old data, so no other may be the gateway meanwhile (safety rule 13).
+    #[must_use]
+    pub fn undo_log_node(&self) -> Option<NodeId> {
+        let is_taking_over = self.takeover.is_some_and(|taken| !taken.guest_never_ran);
+        let new_owner = self.phase.owner().filter(|_| is_taking_over);
+        self.pair.as_ref().map(|pair| pair.secondary).or(new_owner).map(|holder| holder.node)
     }
 }
 
@@ -162,12 +185,21 @@ impl ClusterState {
         volumes
     }
 
-    /// The gateway that has to replace `present`, if any. A new replica without a writer goes to `creator`.
-    fn next_gateway(&self, volume: &Volume, pool: &Pool, present: Option<Gateway>, creator: NodeId) -> Option<Gateway> {
+    /// The gateway that has to replace `present`, if any. A new replica without a writer goes to the proposer.
+    fn next_gateway(
+        &self,
+        volume: &Volume,
+        pool: &Pool,
+        present: Option<Gateway>,
+        proposal: &Proposal,
+    ) -> Option<Gateway> {
+        let creator = proposal.proposer;
         let vm = volume.attached_vm.and_then(|vm| self.vms.get(&vm));
         let is_switching_over = vm.is_some_and(|vm| matches!(vm.phase, VmOwnershipPhase::SwitchedOver { .. }));
         let is_restarting =
             vm.is_some_and(|vm| matches!(vm.phase, VmOwnershipPhase::Stopped { cause: VmStopCause::HostLost(_) }));
+        let has_lost_secondary = matches!(proposal.command, Command::Vm(VmCommand::EndPair { .. }))
+            && vm.is_some_and(|vm| vm.protection == Protection::Lockstep);
         let present_node = present.map(|present| present.node);
         let working = present_node.filter(|node| self.is_working_in(*node, pool));
         let writer = self.live_writer(volume);
@@ -175,10 +207,10 @@ impl ClusterState {
 
         // The first of these that exists is chosen.
         let candidates = [
+            vm.and_then(Vm::undo_log_node),
             // The guest is paused, and may still return to the source. A takeover would lengthen that pause.
             working.filter(|_| is_switching_over),
             writer.filter(|writer| !pool.unreachable_from.contains(writer)),
-            // The failed host may not have been recorded as down yet.
             vm.map(|vm| vm.home).filter(|home| is_restarting && can_stand_in(home)),
             Some(present_node.unwrap_or(creator)).filter(can_stand_in),
         ];
@@ -186,7 +218,9 @@ impl ClusterState {
         let node = node.or(writer).or(present_node).unwrap_or(creator);
 
         let generation = present.map_or(Generation(1), |present| present.generation.next());
-        let next = Gateway { node, generation, expects_release: working.is_some() && !is_restarting };
+        // A failed host may not have been recorded as down yet.
+        let expects_release = working.is_some() && !is_restarting && !has_lost_secondary;
+        let next = Gateway { node, generation, expects_release };
         (present_node != Some(node)).then_some(next)
     }
 

@@ -40,6 +40,21 @@ impl ClusterState {
         pool.is_some_and(|pool| pool.is_up(down))
     }
 
+    /// True if `node` would serve this replica as the secondary of its VM, and so could undo writes to it (safety rule 13).
+    #[must_use]
+    pub fn secondary_would_serve(&self, volume: &Volume, replica: ReplicaId, node: NodeId) -> bool {
+        // A replica leaves the set when its gateway changes, unless it is the last one.
+        let is_all_shared = || volume.in_sync.iter().all(|member| self.is_shared_replica(volume, *member));
+        self.server_of_replica(volume, replica) == Some(node)
+            || (self.is_shared_replica(volume, replica) && is_all_shared())
+    }
+
+    /// True unless `node` has lost its path to a shared pool in which the volume has a replica.
+    pub(super) fn reaches_shared_replicas(&self, volume: &Volume, node: NodeId) -> bool {
+        let mut pools = volume.replicas.values().filter_map(|replica| self.pools.get(&replica.pool));
+        pools.all(|pool| !pool.unreachable_from.contains(&node))
+    }
+
     /// The node that serves a replica: the one that has it, or its gateway.
     #[must_use]
     pub fn server_of_replica(&self, volume: &Volume, replica: ReplicaId) -> Option<NodeId> {

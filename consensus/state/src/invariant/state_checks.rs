@@ -205,8 +205,19 @@ impl ClusterState {
 
     /// Checks that a lockstep VM's secondary could continue the guest if the owner's host failed.
     fn check_secondary(&self, vm: &Vm) -> CheckResult {
-        let Some(pair) = &vm.pair else { return Ok(()) };
         let name = || vm.spec.name.clone();
+        if let Some(node) = vm.undo_log_node() {
+            let volumes = vm.spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume));
+            let mut gateways =
+                volumes.flat_map(|volume| volume.replicas.values()).filter_map(|replica| replica.gateway);
+            require(
+                gateways.all(|gateway| gateway.node == node),
+                "a secondary is the gateway of its VM's volumes",
+                name,
+            )?;
+        }
+
+        let Some(pair) = &vm.pair else { return Ok(()) };
         let secondary = pair.secondary.node;
         let runs_elsewhere = matches!(vm.phase, Running { owner } if owner.node != secondary);
         require(runs_elsewhere, "only a VM that runs has a secondary, on another node", name)?;

@@ -290,7 +290,9 @@ impl ClusterStateTransition<'_> {
             // These fields also change without a report from the replica's node.
             let Replica { is_filling, degraded_since, gateway, .. } = *was;
             let reported_part = Replica { is_filling, degraded_since, gateway, ..is.clone() };
-            if reported_part != *was {
+            let is_adopted_again = matches!(self.proposal.command, Command::AdoptImage { .. })
+                && reported_part == Replica { failure: None, ..was.clone() };
+            if reported_part != *was && !is_adopted_again {
                 let reported = matches!(self.volume_command(),
                     Some(&VolumeCommand::ReplicaMade { volume, replica }
                         | &VolumeCommand::ReplicaFailed { volume, replica, .. }) if volume == old.id && replica == *id);

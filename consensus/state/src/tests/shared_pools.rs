@@ -128,4 +128,74 @@ fn image_is_adopted_once_and_only_in_a_shared_pool() {
 
     assert_eq!(cluster.state.volume_named("old").unwrap().has_booted, Some(true));
     cluster.refuse_with(N3, adopt_image("twin", CEPH), "it is adopting vm-100-disk-0 already");
+
+    let volume = cluster.state.volume_named("old").unwrap().id;
+    let fail = VolumeCommand::ReplicaFailed { volume, replica: R2, reason: "it is in use".into() };
+    cluster.accept(N2, fail.clone());
+    assert_eq!(cluster.accept(N3, adopt_image("old", CEPH)), ApplyOutcome::VolumeCreated(volume));
+    assert_eq!(cluster.state.volumes[&volume].replicas[&R2].failure, None, "its gateway tries again");
+
+    cluster.accept(N2, fail);
+    cluster.accept(N3, crate::RecycleBinCommand::RecycleVolume { volume, expect: Generation(0) });
+    assert!(!cluster.state.was_replica_removed(R2), "the image may have been renamed, and stays in the recycle bin");
+}
+
+/// `web` on n1 is protected by n2, at generation 2.
+fn web_in_lockstep() -> (ClusterStateFixture, OpId) {
+    let mut cluster = web_on_ceph();
+    cluster.accept(N3, protect(Protection::Lockstep));
+    let op = cluster.pair_with(1, N2);
+    assert_eq!(gateway(&cluster).node, N2, "from the start of the copy");
+    cluster.accept(N1, paired(op, 1));
+    (cluster, op)
+}
+
+#[test]
+fn secondary_stays_the_gateway_until_its_guest_runs() {
+    let (mut cluster, op) = web_in_lockstep();
+    let before = gateway(&cluster);
+    cluster.accept(N3, down(N2));
+    cluster.accept(N1, path(true));
+
+    cluster.accept(N2, take_over(op, 2, SECOND_RUN));
+    cluster.accept(N2, path(true));
+    assert_eq!(gateway(&cluster), before, "only n2 can undo the last writes");
+
+    cluster.accept(N2, leased(3, SECOND_RUN));
+    assert_eq!(gateway(&cluster).node, N3);
+}
+
+#[test]
+fn pair_ends_in_the_entry_that_moves_its_gateway() {
+    let (mut cluster, op) = web_in_lockstep();
+
+    cluster.accept(N2, path(true));
+
+    assert_eq!((gateway(&cluster).node, &cluster.web().pair), (N1, &None));
+    cluster.assert_event("VM web continues without protection: n2 cannot reach the shared pool of volume data");
+    cluster.refuse(N2, take_over(op, 2, SECOND_RUN));
+    cluster.refuse(N1, begin_pair(3, N2));
+    cluster.pair_with(3, N3);
+}
+
+#[test]
+fn owner_does_not_wait_for_a_lost_secondary_to_release() {
+    let (mut cluster, op) = web_in_lockstep();
+
+    cluster.accept(N1, end_pair(op, 2));
+
+    assert_eq!((gateway(&cluster).node, gateway(&cluster).expects_release), (N1, false));
+}
+
+#[test]
+fn shared_replica_beside_a_local_one_does_not_make_a_secondary() {
+    let mut cluster = web_on_ceph();
+    cluster.accept(N1, add_pool("fast"));
+    let (generation, version, _) = cluster.set();
+    cluster.accept(N1, VolumeCommand::AddReplica { volume: DATA, pool: PoolId(2), version });
+    cluster.accept(N1, replica_created(R2));
+    cluster.accept(N1, join_set(R2, generation, cluster.data().set_version));
+
+    // It would leave the set as soon as the secondary had become its gateway.
+    cluster.refuse_with(N3, protect(Protection::Lockstep), "A shared replica is enough if it is the only one");
 }

@@ -75,6 +75,12 @@ impl LabCeph {
         run_with_input(&mut self.command(line), "")
     }
 
+    /// The number of its OSDs, whose IDs count from 0.
+    #[must_use]
+    pub fn osd_count(&self) -> usize {
+        self.osds.len()
+    }
+
     /// Kills an OSD, and waits for it to exit.
     ///
     /// # Errors

@@ -185,7 +185,7 @@ impl Lab {
     ///
     /// # Errors
     /// Ceph is not installed, or a step fails.
-    pub fn start_ceph(&self, osds: u8) -> Result<LabCeph, LabError> {
+    pub(crate) fn start_ceph(&self, osds: u8) -> Result<LabCeph, LabError> {
         let _lock = LabLock::acquire(&self.name)?;
         LabCeph::start(&self.name, &self.dir, osds)
     }
@@ -194,7 +194,7 @@ impl Lab {
     ///
     /// # Errors
     /// NFS-Ganesha is not installed, or a step fails.
-    pub fn start_nfs(&self) -> Result<LabNfs, LabError> {
+    pub(crate) fn start_nfs(&self) -> Result<LabNfs, LabError> {
         let _lock = LabLock::acquire(&self.name)?;
         LabNfs::start(&self.name, &self.dir)
     }

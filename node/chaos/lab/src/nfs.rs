@@ -3,6 +3,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
+    process::Command,
     thread,
     time::{Duration, Instant},
 };
@@ -26,7 +27,7 @@ const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// keeps the server away from this machine's rpcbind, but may hide the working directory.
 const MOUNT_SCRIPT: &str = r#"set -e
 mount -t tmpfs none /run
-mkdir -p /run/ganesha "$PWD"
+mkdir -p /run/ganesha /run/rpcbind "$PWD"
 mount --no-canonicalize --bind . "$PWD"
 cd "$PWD"
 mount -o loop disk export
@@ -53,7 +54,7 @@ impl LabNfs {
         let mut nfs = Self { host, mount_holder, server: None };
         nfs.wait_until("mount", || fs::read_to_string(&name).is_ok_and(|name| name.trim() == "sleep"))?;
 
-        nfs.write_configuration()?;
+        nfs.write_configuration("4")?;
         nfs.start_server()?;
         Ok(nfs)
     }
@@ -91,10 +92,29 @@ impl LabNfs {
     /// # Errors
     /// It does not start.
     pub fn start_server(&mut self) -> Result<(), LabError> {
-        let mut command = self.host.command(&format!("setsid nsenter --mount --target {}", self.mount_holder.pid));
-        command.args(["ganesha.nfsd", "-F", "-L", "STDERR", "-p", "/run/ganesha/pid", "-f"]).arg(self.configuration());
-        self.server = Some(self.host.spawn(&mut command)?);
-        self.wait_until("ganesha.nfsd", || self.run("ss -Hltn sport = 2049").is_ok_and(|found| !found.is_empty()))
+        let mut command = self.daemon("ganesha.nfsd -F -L STDERR -p /run/ganesha/pid -f");
+        self.server = Some(self.host.spawn(command.arg(self.configuration()))?);
+        self.wait_until("ganesha.nfsd", || self.listens_on(2049))
+    }
+
+    /// Restarts the server so that it also speaks NFS 3, which QEMU's own client needs.
+    ///
+    /// # Errors
+    /// It does not start.
+    pub fn enable_version_3(&mut self) -> Result<(), LabError> {
+        self.kill_server()?;
+        self.host.spawn(&mut self.daemon("rpcbind -f"))?;
+        self.wait_until("rpcbind", || self.listens_on(111))?;
+        self.write_configuration("3, 4")?;
+        self.start_server()
+    }
+
+    fn daemon(&self, line: &str) -> Command {
+        self.host.command(&format!("setsid nsenter --mount --target {} {line}", self.mount_holder.pid))
+    }
+
+    fn listens_on(&self, port: u16) -> bool {
+        self.run(&format!("ss -Hltn sport = {port}")).is_ok_and(|found| !found.is_empty())
     }
 
     /// Stops the server's process, or lets it continue. Its connections stay open.
@@ -116,10 +136,12 @@ impl LabNfs {
         self.host.dir.join("ganesha.conf")
     }
 
-    fn write_configuration(&self) -> Result<(), LabError> {
+    fn write_configuration(&self, protocols: &str) -> Result<(), LabError> {
         let dir = self.host.dir.display();
         let configuration = format!(
-            r#"NFS_CORE_PARAM {{ Protocols = 4; Enable_NLM = false; Enable_RQUOTA = false; Enable_UDP = false; }}
+            r#"NFS_CORE_PARAM {{
+    Protocols = {protocols}; Mount_Path_Pseudo = true; Enable_NLM = false; Enable_RQUOTA = false; Enable_UDP = false;
+}}
 NFS_KRB5 {{ Active_krb5 = false; }}
 NFSv4 {{ Minor_Versions = 1, 2; RecoveryRoot = "{dir}/state"; Only_Numeric_Owners = true; DomainName = lab; }}
 EXPORT {{

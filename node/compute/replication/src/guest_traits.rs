@@ -163,7 +163,7 @@ pub trait ReplicableGuest: Send + Sync + 'static {
         true
     }
 
-    /// True if its machine exists and responds. A machine's exit is reported elsewhere.
+    /// True if its machine exists, and responds or may be waiting for a disk. A machine's exit is reported elsewhere.
     async fn is_responsive(&self) -> bool {
         true
     }

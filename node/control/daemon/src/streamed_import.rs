@@ -86,7 +86,10 @@ impl TransferService {
     /// Validates a VM whose disks the client will send. Nothing is created yet.
     async fn validate_streamed_vm(&self, state: &ClusterState, request: ImportMachine) -> Result<PlannedVm, ApiError> {
         let ImportMachine { mut vm, uuid, disks, pools, .. } = request;
-        check_name_free(state, &vm.name)?;
+        // An earlier attempt may have adopted the boot disk already.
+        if disks.first().is_none_or(|disk| disk.adopt.is_none()) {
+            check_name_free(state, &vm.name)?;
+        }
         if !(1..=DATA_DISKS_MAX).contains(&disks.len()) {
             let message = format!("the VM has {} disks, and needs 1 to {DATA_DISKS_MAX}", disks.len());
             return Err(ApiError::invalid(message).vm(&vm.name));

@@ -12,7 +12,7 @@ use std::{ffi::OsString, os::unix::process::CommandExt, path::PathBuf};
 use clap::{Args, Subcommand};
 use pollux_lab::{
     DEFAULT_LAB, Lab, LabConfig, LabDaemonProgram, LabDaemonState, LabError, LabLinkSelector, LabName, LabPort,
-    LabStatus, NODES_MAX, names,
+    LabStatus, LabStorage, LabStorageKind, NODES_MAX, names,
 };
 
 use super::{
@@ -222,8 +222,10 @@ fn up(format: OutputFormat, verb: LabUpArgs) -> Result<(), CliError> {
     let daemon = LabDaemonProgram::Pollux(program.clone());
     let config = LabConfig { name: verb.lab.name, nodes: verb.nodes, links: verb.links, daemon, dir: verb.dir };
     let lab = Lab::up(&config)?;
-    let added = if verb.nfs { add_nfs(&lab) } else { Ok(()) };
-    if let Err(error) = added.and_then(|()| if verb.ceph { add_ceph(&lab) } else { Ok(()) }) {
+    let added = if verb.nfs { add_default_pool(&lab, "nfs", LabStorageKind::Nfs) } else { Ok(()) };
+    if let Err(error) = added.and_then(|()| {
+        if verb.ceph { add_default_pool(&lab, "ceph", LabStorageKind::Ceph { osds: 1 }) } else { Ok(()) }
+    }) {
         Lab::down(lab.name())?;
         return Err(error);
     }
@@ -234,21 +236,10 @@ fn up(format: OutputFormat, verb: LabUpArgs) -> Result<(), CliError> {
     })
 }
 
-fn add_ceph(lab: &Lab) -> Result<(), CliError> {
-    let ceph = lab.start_ceph(1)?;
-    let url = format!("rbd://{}", pollux_lab::CEPH_POOL);
-    let conf = format!("--conf={}", ceph.conf().display());
-    let keyring = format!("--keyring={}", ceph.keyring().display());
-    add_default_pool(lab, "ceph", &[&url, &conf, &keyring])
-}
-
-fn add_nfs(lab: &Lab) -> Result<(), CliError> {
-    add_default_pool(lab, "nfs", &[&lab.start_nfs()?.url()])
-}
-
-fn add_default_pool(lab: &Lab, name: &str, arguments: &[&str]) -> Result<(), CliError> {
+fn add_default_pool(lab: &Lab, name: &str, kind: LabStorageKind) -> Result<(), CliError> {
     let program = program()?.display().to_string();
-    let add = [&[&program, "pool", "add", name], arguments].concat();
+    let arguments = LabStorage::start(lab, kind)?.add_command(name);
+    let add: Vec<&str> = std::iter::once(&program).chain(&arguments).map(String::as_str).collect();
     let make_default = [&program, "cluster", "set", "--default-pool", name];
     for command in [&add[..], &make_default] {
         let output = lab.host("n1")?.exec(command)?;

@@ -67,7 +67,7 @@ pub use request::{
     ReplicaOpTag, RequestResult, WriteKind,
 };
 pub use resync_plan::{InheritedChanges, ReplicaDirtyMap, ResyncPlan, plan_resync};
-pub use undo_log::{DiskWriteUndoStep, EpochBoundary, UNDO_BYTES_MAX, UndoLog, UndoLogError};
+pub use undo_log::{DiskWriteUndoStep, EpochBoundary, UNDO_BYTES_MAX, UndoLog, UndoLogError, concurrent_writes};
 
 /// Milliseconds since an arbitrary point in this daemon incarnation.
 pub type Millis = u64;

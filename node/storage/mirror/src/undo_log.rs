@@ -11,13 +11,28 @@
 //! Writes are undone in reverse order. Before rollback continues past a flush, everything after that flush has been
 //! undone on stable storage. So whenever power fails, the volume is in a state that the guest could have left behind.
 
-use alloc::collections::VecDeque;
+use alloc::{collections::VecDeque, vec::Vec};
 use core::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
 /// Maximum size of the kept data, in bytes.
 pub const UNDO_BYTES_MAX: u64 = 256 << 20;
+
+/// The most writes that are undone at once. On shared storage each takes a round trip.
+const CONCURRENT_WRITES_MAX: usize = 32;
+
+/// The number of leading writes that may be made at once, because none of them overlaps another.
+pub fn concurrent_writes(ranges: impl IntoIterator<Item = Range<u64>>) -> usize {
+    let mut taken = Vec::<Range<u64>>::new();
+    for range in ranges.into_iter().take(CONCURRENT_WRITES_MAX) {
+        if taken.iter().any(|other| other.start < range.end && range.start < other.end) {
+            break;
+        }
+        taken.push(range);
+    }
+    taken.len()
+}
 
 /// The end of an epoch of a guest in lockstep, as the owner reports it to a replica: later requests belong to the next
 /// one.
@@ -170,6 +185,16 @@ impl<D> UndoLog<D> {
         }
     }
 
+    /// If [`UndoLog::undo`] has just returned data to write back: that, and those next steps that may be done at the same
+    /// time. Each has to be confirmed.
+    pub fn concurrent_restores(&self) -> impl Iterator<Item = (&Range<u64>, &D)> {
+        let restores = self.steps.iter().rev().map_while(|step| match step {
+            UndoLogRecord::Overwritten { range, old_data, .. } => Some((range, old_data)),
+            UndoLogRecord::EpochEnd(_) | UndoLogRecord::Flushed => None,
+        });
+        restores.clone().take(concurrent_writes(restores.map(|(range, _)| range.clone())))
+    }
+
     /// All data that [`UndoLog::undo`] would write back for epoch `to`, in the same order.
     ///
     /// # Errors
@@ -239,6 +264,23 @@ mod tests {
             log.confirm_undo();
         }
         restored
+    }
+
+    #[test]
+    fn concurrent_restores_end_at_an_overlap_or_a_flush() {
+        let mut log = UndoLog::default();
+        log.record(0..1, 'a', 1).unwrap();
+        log.record_flush();
+        for (range, old_data) in [(1..2, 'b'), (2..4, 'c'), (3..5, 'd'), (5..6, 'e')] {
+            log.record(range, old_data, 1).unwrap();
+        }
+
+        for expected in [['e', 'd'], ['c', 'b']] {
+            assert!(log.concurrent_restores().map(|(_, old_data)| *old_data).eq(expected));
+            log.confirm_undo();
+            log.confirm_undo();
+        }
+        assert_eq!(log.concurrent_restores().count(), 0);
     }
 
     #[test]

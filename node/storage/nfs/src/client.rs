@@ -7,9 +7,10 @@ use std::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
+    time::Duration,
 };
 
-use tokio::sync::Mutex;
+use tokio::{sync::Mutex, time::timeout};
 
 use crate::{
     connection::Connection,
@@ -21,6 +22,8 @@ use crate::{
 
 /// The connections that the replicas share. One for each replica would exhaust the reserved ports.
 const REPLICA_CONNECTIONS: usize = 4;
+/// The longest wait for a session. The server may be finishing the writes of a former gateway.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(30);
 const DATA_EXTENSION: &str = ".raw";
 const METADATA_EXTENSION: &str = ".meta";
 /// The bytes of a foreign file by which its format can be told.
@@ -157,18 +160,22 @@ impl NfsClient {
         if let Some(directory) = known.take().filter(|directory| !directory.session.lost.is_cancelled()) {
             return Ok(known.insert(directory).clone());
         }
-        let session = Session::create(self.connect().await?, &self.access.host_name).await?;
-        session.finish_reclaiming().await?;
-        Ok(known.insert(Directory::find(Arc::new(session), &self.access.path).await?).clone())
+        let connection = self.connect().await?;
+        let finding = async {
+            let session = Session::create(connection, &self.access.host_name).await?;
+            session.finish_reclaiming().await?;
+            Directory::find(Arc::new(session), &self.access.path).await
+        };
+        // All others wait for this, and the next attempt has a new connection.
+        let found = timeout(SETUP_TIMEOUT, finding).await.map_err(|_| NfsError::NoSession)??;
+        Ok(known.insert(found).clone())
     }
 
     /// A new session of a replica's client, which ends all earlier ones.
     pub(crate) async fn replica_session(&self, replica: &str) -> Result<Session, NfsError> {
         let connection = self.shared_connection().await?;
-        if self.access.is_unfenced {
-            return Session::create(connection, &format!("{replica} on {}", self.access.host_name)).await;
-        }
-        Session::create(connection, replica).await
+        let owner = if self.access.is_unfenced { &format!("{replica} on {}", self.access.host_name) } else { replica };
+        timeout(SETUP_TIMEOUT, Session::create(connection, owner)).await.map_err(|_| NfsError::NoSession)?
     }
 
     async fn shared_connection(&self) -> Result<Arc<Connection>, NfsError> {

@@ -14,6 +14,9 @@ pub enum NfsError {
     /// The connection or the session has ended. The request may still take effect, until the replica is opened again.
     #[error("lost the session with the NFS server")]
     SessionLost,
+    /// The server has put a request off again and again, or has not answered it.
+    #[error("the NFS server grants no session; it may be overloaded, or out of memory for sessions")]
+    NoSession,
     /// The server offers only NFS 3 or 4.0.
     #[error("the server speaks neither NFS 4.1 nor 4.2; turn one of them on")]
     UnsupportedVersion,

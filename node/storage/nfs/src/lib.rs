@@ -11,7 +11,8 @@
 //! ```
 //!
 //! Nothing is cached, and nothing reconnects by itself. Whatever goes wrong, the remedy is [`NfsClient::open`], which
-//! also fences this host's own earlier requests. Only connecting has a time limit: while a server hangs, requests wait.
+//! also fences this host's own earlier requests. Only the setup of a session has a time limit: while a server hangs, other
+//! requests wait.
 //!
 //! It must never depend on the cluster's state: its caller decides who is the gateway.
 

@@ -51,6 +51,16 @@ struct Slot {
 impl Session {
     /// Presents a new incarnation of the client `owner`. The server waits for the old one's requests in progress.
     pub(crate) async fn create(connection: Arc<Connection>, owner: &str) -> Result<Self, NfsError> {
+        match Self::create_once(Arc::clone(&connection), owner).await {
+            // The old incarnation has had itself destroyed meanwhile, and Ganesha drops the new one with it.
+            Err(error) if error.status() == Some(NfsStatus::STALE_CLIENTID) => {
+                Self::create_once(connection, owner).await
+            }
+            created => created,
+        }
+    }
+
+    async fn create_once(connection: Arc<Connection>, owner: &str) -> Result<Self, NfsError> {
         let exchange = Operation::ExchangeId { owner, incarnation: fastrand::u64(..) };
         let mut minor_version = 2;
         let mut exchanged = call_alone(&connection, minor_version, &exchange).await;

@@ -457,7 +457,7 @@ impl NodeStorage {
         let local = self.local_replicas(state, volume);
         let epoch = handover.as_ref().and_then(|handover| handover.epoch);
         let authorities = match &handover {
-            Some(handover) if epoch.is_some() => storage_migration::rollback_candidates(volume, &local, handover),
+            Some(handover) if epoch.is_some() => self.replicas_with_epoch(state, volume, handover),
             Some(_) | None => vec![volume.authoritative_replica],
         };
 
@@ -536,9 +536,9 @@ impl NodeStorage {
     /// True if a lockstep secondary might still resume from this replica, although its node has another in-sync one, to
     /// which the next epochs will switch.
     fn secondary_needs(&self, state: &ClusterState, volume: &pollux_state::volume::Volume, replica: ReplicaId) -> bool {
-        let node = state.node_of_replica(volume, replica);
+        let node = state.server_of_replica(volume, replica);
         let has_another =
-            volume.in_sync.iter().any(|other| *other != replica && state.node_of_replica(volume, *other) == node);
+            volume.in_sync.iter().any(|other| *other != replica && state.server_of_replica(volume, *other) == node);
         has_another && self.status(volume.id).is_some_and(|status| status.rollback_replicas.contains(&replica))
     }
 }
@@ -578,6 +578,14 @@ impl VolumeProvider for NodeStorage {
         let now = self.inner.wall.now();
         let Some(volume) = state.volumes.get(&volume) else { return Vec::new() };
         storage_migration::secondary_replicas(&state, volume, node, now)
+    }
+
+    async fn wait_for_gateway(&self, volume: VolumeId, node: NodeId) -> bool {
+        let is_gateway = |state: &ClusterState| {
+            let replicas = state.volumes.get(&volume).into_iter().flat_map(|volume| volume.replicas.values());
+            replicas.filter_map(|replica| replica.gateway).all(|gateway| gateway.node == node)
+        };
+        is_gateway(&*self.wait_for_state(is_gateway).await)
     }
 
     fn serial(&self, volume: VolumeId) -> String {

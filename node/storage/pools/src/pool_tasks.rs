@@ -58,6 +58,7 @@ impl NodeStorage {
             tokio::select! {
                 () = self.sweep_shared_pool(&record, storage) => {}
                 () = self.probe_shared_pool(pool, storage) => {}
+                () = self.purge_shared_pool_for_space(&record) => {}
                 // The task is started again.
                 () = self.login_changed(pool, storage) => {}
             }

@@ -1,4 +1,4 @@
-//! Purges deleted volumes when one of this node's pools needs their space (ADR 0056).
+//! Purges deleted volumes when a pool needs their space (ADR 0056).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,12 +8,15 @@ use std::{
 use pollux_state::{
     ClusterState, Proposal, RecycleBinCommand,
     id::{PoolId, ReplicaId, VolumeId},
+    volume::Pool,
 };
 
-use crate::NodeStorage;
+use crate::{NodeStorage, PoolCapacity};
 
 /// Interval between checks of the pools that hold deleted volumes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The time that shared storage gets to delete an image, and to report the space that this has freed.
+const SHARED_PURGE_INTERVAL: Duration = Duration::from_secs(15);
 /// The free space below which deleted volumes are purged: this share of a pool, but no more than so many bytes. Guests
 /// cannot fill that in the seconds that a purge takes.
 const RESERVE_DIVISOR: u64 = 5;
@@ -36,9 +39,23 @@ impl NodeStorage {
                 queries.remove(&pool.id);
                 let Ok(Ok(space)) = result else { continue };
 
-                let reserve = RESERVE_BYTES_MAX.min(space.capacity / RESERVE_DIVISOR);
-                if let Some(lacking) = reserve.checked_sub(space.free) {
+                if let Some(lacking) = reserve_bytes(space.capacity).checked_sub(space.free) {
                     self.purge_oldest(pool.id, lacking).await;
+                }
+            }
+        }
+    }
+
+    /// One host does this for a shared pool, a volume at a time, since their sizes are unknown. Never returns.
+    pub(crate) async fn purge_shared_pool_for_space(&self, record: &Pool) {
+        let is_short = |space: PoolCapacity| space.free < reserve_bytes(space.size);
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            if self.inner.probes.space(record.id).is_some_and(is_short) && self.wait_for_turn(record).is_zero() {
+                let oldest = choose_oldest(&self.state(), record.id, None, 0).filter(|volumes| !volumes.is_empty());
+                if let Some(volumes) = oldest {
+                    self.purge(record.id, volumes).await;
+                    tokio::time::sleep(SHARED_PURGE_INTERVAL).await;
                 }
             }
         }
@@ -48,15 +65,21 @@ impl NodeStorage {
     async fn purge_oldest(&self, pool: PoolId, bytes: u64) {
         let usage = self.usage().await.into_iter().find(|usage| usage.pool == pool);
         let sizes = usage.and_then(|usage| usage.space.ok()).map(|space| space.replicas);
-        let state = self.state();
-        let Some(volumes) = choose_oldest(&state, pool, sizes.as_deref(), bytes) else { return };
-
-        let automatic_reason = Some(format!("pool {} needs the space", state.pool_location(pool)));
-        let command = RecycleBinCommand::Purge { vms: Vec::new(), volumes }.into();
-        self.inner.consensus.propose_until_applied(Proposal { automatic_reason, ..self.proposal(command) }).await;
+        let Some(volumes) = choose_oldest(&self.state(), pool, sizes.as_deref(), bytes) else { return };
+        self.purge(pool, volumes).await;
         // Deleting the files takes a moment.
         tokio::time::sleep(2 * CHECK_INTERVAL).await;
     }
+
+    async fn purge(&self, pool: PoolId, volumes: Vec<VolumeId>) {
+        let automatic_reason = Some(format!("pool {} needs the space", self.state().pool_location(pool)));
+        let command = RecycleBinCommand::Purge { vms: Vec::new(), volumes }.into();
+        self.inner.consensus.propose_until_applied(Proposal { automatic_reason, ..self.proposal(command) }).await;
+    }
+}
+
+fn reserve_bytes(capacity: u64) -> u64 {
+    RESERVE_BYTES_MAX.min(capacity / RESERVE_DIVISOR)
 }
 
 /// The deleted volumes to purge for `bytes` of space, given the `sizes` of the pool's replicas. `None`: enough is about

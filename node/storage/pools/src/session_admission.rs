@@ -64,7 +64,9 @@ impl ReplicaSessionAuthorizer for NodeStorage {
         }
         // The writer may learn of its right before this node does. Nobody else is admitted meanwhile.
         let known = |state: &ClusterState| {
-            state.volumes.get(&claim.volume).is_some_and(|volume| volume.generation >= claim.generation)
+            state.volumes.get(&claim.volume).is_some_and(|volume| {
+                volume.generation >= claim.generation && volume.gateway_generation(claim.replica) >= claim.gateway
+            })
         };
         let state = self.wait_for_state(known).await;
         Ok(self.authorize(&state, claim).await?)
@@ -103,8 +105,16 @@ impl NodeStorage {
             return Err(ReplicaConnectError::Failed(name(), state.pool_location(record.pool), reason.clone()));
         }
 
+        let rewind = match &volume.rewind {
+            Some(rewind) if rewind.replica == replica => Some(rewind.generation),
+            Some(_) | None => None,
+        };
         if let Some(gateway) = record.gateway {
-            return Ok(self.shared_storage(replica, gateway).await?);
+            // An undo log that began under an earlier generation would be discarded with it (safety rule 13).
+            if Some(gateway.generation) < claim.gateway {
+                return Err(SharedPoolError::NotGateway.into());
+            }
+            return Ok(self.shared_storage(replica, gateway, rewind).await?);
         }
 
         let pool = state.pools.get(&record.pool).filter(|pool| pool.is_on(self.inner.me.node));
@@ -115,10 +125,6 @@ impl NodeStorage {
             return Err(full.into());
         }
 
-        let rewind = match &volume.rewind {
-            Some(rewind) if rewind.replica == replica => Some(rewind.generation),
-            Some(_) | None => None,
-        };
         Ok(Box::new(LocalReplicaOpenParams {
             pool,
             name: replica_name(id, replica),

@@ -120,8 +120,7 @@ pub(super) fn retiring_replicas(
 /// comes last, because it is not yet compared or the migration can still be cancelled. The old one is omitted once it
 /// is retiring, if there is another; it stays until the secondary has an epoch without it.
 pub(super) fn secondary_replicas(state: &ClusterState, volume: &Volume, node: NodeId, now: UnixMs) -> Vec<ReplicaId> {
-    let on_node =
-        volume.in_sync.iter().copied().filter(|replica| state.node_of_replica(volume, *replica) == Some(node));
+    let on_node = volume.in_sync.iter().copied().filter(|replica| state.secondary_would_serve(volume, *replica, node));
     let (retiring, _) = retiring_replicas(state, volume, now);
     let (leaving, mut staying): (Vec<_>, Vec<_>) = on_node.partition(|replica| retiring.contains(replica));
     if staying.is_empty() {

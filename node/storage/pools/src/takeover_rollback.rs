@@ -8,7 +8,12 @@ use pollux_failpoints::{
     failpoints,
     safeguard_switches::{self, DisableableSafeguard},
 };
-use pollux_state::{ClusterState, Command, feature_level::REWINDS_SINCE, id::VolumeId, volume::Volume};
+use pollux_state::{
+    ClusterState, Command,
+    feature_level::REWINDS_SINCE,
+    id::{ReplicaId, VolumeId},
+    volume::Volume,
+};
 use pollux_volume::{ReplicaClaim, VolumeHandover};
 
 use super::{NodeStorage, session_admission::ReplicaConnectError, storage_migration::rollback_candidates};
@@ -50,18 +55,27 @@ impl NodeStorage {
         failpoints::at(failpoints::Failpoint::Rewind).await;
     }
 
-    /// The local replica on which a guest resumes from an epoch, and that epoch.
+    /// The replicas that this node can roll back to the epoch of `handover`, best first.
+    pub(super) fn replicas_with_epoch(
+        &self,
+        state: &ClusterState,
+        volume: &Volume,
+        handover: &VolumeHandover,
+    ) -> Vec<ReplicaId> {
+        let mut replicas = rollback_candidates(volume, &self.local_replicas(state, volume), handover);
+        // Only the node that serves a replica has its undo log.
+        replicas.retain(|replica| state.server_of_replica(volume, *replica) == Some(self.inner.me.node));
+        replicas
+    }
+
+    /// The replica on which a guest resumes from an epoch, and that epoch.
     fn claim_for_epoch(
         &self,
         state: &ClusterState,
         volume: &Volume,
         handover: &VolumeHandover,
     ) -> Option<(ReplicaClaim, u64)> {
-        let local = self.local_replicas(state, volume);
-        let replica = *rollback_candidates(volume, &local, handover).first()?;
-        if !self.is_local_replica(state, volume, replica) {
-            return None;
-        }
+        let replica = *self.replicas_with_epoch(state, volume, handover).first()?;
         let claim = ReplicaClaim::new(volume.id, replica, volume.generation, self.inner.me, volume.stored_bytes());
         Some((claim, handover.epoch?))
     }

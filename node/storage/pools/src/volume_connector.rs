@@ -37,6 +37,7 @@ impl ReplicaConnector for VolumeConnector {
         // It may have grown since it came into use.
         let size = storage.state().volumes.get(&self.volume).map_or(self.size, |volume| volume.stored_bytes());
         let claim = ReplicaClaim::new(self.volume, replica, self.generation, storage.inner.me, size);
+        let claim = ReplicaClaim { gateway: self.gateway(replica), ..claim };
         let epoch = self.epoch;
         Box::pin(async move {
             let opening = tokio::time::timeout(Duration::from_millis(OPEN_MS_MAX), storage.connect(claim, epoch));
@@ -45,9 +46,8 @@ impl ReplicaConnector for VolumeConnector {
         })
     }
 
-    fn is_shared(&self, replica: ReplicaId) -> bool {
-        let state = self.storage.state();
-        state.volumes.get(&self.volume).is_some_and(|volume| state.is_shared_replica(volume, replica))
+    fn gateway(&self, replica: ReplicaId) -> Option<Generation> {
+        self.storage.state().volumes.get(&self.volume)?.gateway_generation(replica)
     }
 
     fn propose_change(&self, change: InSyncSetChange) -> BoxFuture<'static, ()> {

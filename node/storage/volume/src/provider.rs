@@ -34,6 +34,11 @@ pub trait VolumeProvider: Send + Sync + 'static {
     /// A volume's in-sync replicas on `node` that a secondary there could use after a takeover, best first.
     fn replicas_on(&self, volume: VolumeId, node: NodeId) -> Vec<ReplicaId>;
 
+    /// Waits until this node knows `node` as the gateway of all of a volume's shared replicas. False if it is not.
+    async fn wait_for_gateway(&self, _volume: VolumeId, _node: NodeId) -> bool {
+        true
+    }
+
     /// The serial number of a volume in its guest.
     fn serial(&self, volume: VolumeId) -> String;
 

@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, future::poll_fn, io, sync::Arc, task::Poll};
 
 use parking_lot::Mutex;
 use pollux_disk::{Pool, ReadSegment};
-use pollux_mirror::{ReplicaOp, ReplicaOpError, ReplicaOpTag};
+use pollux_mirror::{ReplicaOp, ReplicaOpError, ReplicaOpTag, concurrent_writes};
 use pollux_wire::{
     id::{Generation, ReplicaId},
     rpc_error_codes::error_chain,
@@ -86,6 +86,8 @@ struct ReplicaRegistryEntry {
     shared: SharedReplicaState,
     /// The generation whose writes may have to be undone.
     undo_generation: Generation,
+    /// The writes of the undo journal that `idle_server` has made. A long replay outlasts several attempts to open it.
+    replayed_writes: usize,
     /// It was opened since the daemon started, and since this node last became its gateway.
     opened_before: bool,
     /// See [`ReplicaStorage::gateway_generation`].
@@ -167,7 +169,8 @@ impl ReplicaRegistry {
         let slot = ReplicaServerSessionHold::new(*claim, server, self.inner.tasks.clone());
         entry.slot = Some(Arc::clone(&slot));
         let client = LocalReplica::new(slot);
-        Ok(OpenedReplicaSession { client, dirty_map, boot_id: location.boot_id(&self.inner.boot), written_generation })
+        let boot_id = location.boot_id(&self.inner.boot);
+        Ok(OpenedReplicaSession { client, dirty_map, boot_id, written_generation, gateway: claim.gateway })
     }
 
     /// Fences the previous owner, and stores the writes that would return the replica to the end of `epoch`. They take
@@ -204,8 +207,7 @@ impl ReplicaRegistry {
     /// Returns an error if an out-of-sync replica ran out of space in `pool`, and there is still none. Waits for the
     /// storage.
     pub async fn check_pool_full(&self, replica: ReplicaId, pool: &Pool) -> Option<PoolFull> {
-        let entry = self.inner.entries.lock().by_id.get(&replica).cloned()?;
-        let backoff = entry.lock().await.shared.space_backoff.clone();
+        let backoff = self.shared_state(replica).await?.space_backoff;
         if !backoff.is_active() {
             return None;
         }
@@ -218,12 +220,33 @@ impl ReplicaRegistry {
     /// Ends the session with a replica, if there is one, and waits until the replica is closed. The session gets `why`
     /// as the reason.
     pub async fn end_session(&self, replica: ReplicaId, why: &str) {
+        self.interrupt_session(replica, why).await;
+        if let Some(shared) = self.shared_state(replica).await {
+            shared.undo_log.lock().end_epoch(None);
+        }
+    }
+
+    /// Waits until a write is refused because the replica's undo log is full. Safety rule 13 then requires the lockstep
+    /// pair to end, unless the replica can be evicted.
+    pub async fn wait_for_undo_overflow(&self, replica: ReplicaId) {
+        let Ok(entry) = self.entry(replica) else { return std::future::pending().await };
+        let overflow = Arc::clone(&entry.lock().await.shared.undo_overflow);
+        overflow.notified().await;
+    }
+
+    async fn shared_state(&self, replica: ReplicaId) -> Option<SharedReplicaState> {
+        let entry = self.inner.entries.lock().by_id.get(&replica).cloned()?;
+        Some(entry.lock().await.shared.clone())
+    }
+
+    /// Like [`Self::end_session`], for a gateway that reconnects to its storage. Its undo log stays, since the secondary
+    /// may still take over (safety rule 13).
+    pub async fn interrupt_session(&self, replica: ReplicaId, why: &str) {
         let entry = self.inner.entries.lock().by_id.get(&replica).cloned();
         if let Some(entry) = entry {
             let mut entry = entry.lock().await;
             entry.revoke(&ReplicaSessionRevokeReason::Ended(why.to_owned())).await;
             entry.idle_server = None;
-            entry.shared.undo_log.lock().end_epoch(None);
         }
     }
 
@@ -273,6 +296,7 @@ impl ReplicaRegistryEntry {
         if !self.idle_server.as_deref().is_some_and(is_usable) {
             // The file must be closed first.
             self.idle_server = None;
+            self.replayed_writes = 0;
             self.idle_server = Some(Box::new(open_server(claim, location, self.shared.clone()).await?));
         }
 
@@ -324,10 +348,17 @@ impl ReplicaRegistryEntry {
 
         if location.rewind() == Some(generation) {
             tracing::info!(replica = %claim.replica, writes = writes.len(), "replaying the undo journal");
-            for (offset, piece) in writes {
-                let range = offset..offset.saturating_add(piece.bytes().into());
-                let op = ReplicaOp::Copy { read: SOLE_TAG };
-                execute(server, ReplicaRequest { tag: SOLE_TAG, op, range, data: vec![piece] }, claim).await?;
+            let range_of = |(offset, piece): &(u64, ReadSegment)| *offset..offset.saturating_add(piece.bytes().into());
+            while let Some(rest @ [_, ..]) = writes.get(self.replayed_writes..) {
+                let batch = &rest[..concurrent_writes(rest.iter().map(range_of))];
+                let mut done = Vec::new();
+                for write in batch {
+                    let op = ReplicaOp::Copy { read: SOLE_TAG };
+                    let data = vec![write.1.clone()];
+                    server.begin(ReplicaRequest { tag: SOLE_TAG, op, range: range_of(write), data }, &mut done);
+                }
+                wait_for_reply(server, done, claim).await?;
+                self.replayed_writes += batch.len();
             }
             // The journal may be removed only once its writes are on stable storage.
             let flush = ReplicaRequest { tag: SOLE_TAG, op: ReplicaOp::Flush, range: 0..0, data: Vec::new() };
@@ -335,6 +366,7 @@ impl ReplicaRegistryEntry {
             self.shared.undo_log.lock().end_epoch(None);
         }
 
+        self.replayed_writes = 0;
         DiskWriteUndoJournal::remove(&*server.sidecars()).await.map_err(failed)
     }
 
@@ -383,17 +415,19 @@ impl ReplicaRegistryEntry {
     async fn roll_back(&mut self, claim: &ReplicaClaim, epoch: u64) -> Result<(), SessionRefusal> {
         let Some(server) = &mut self.idle_server else { return Ok(()) };
         let began = Instant::now();
-        let mut steps = 0_u64;
+        let mut steps = 0;
         loop {
             let mut done = Vec::new();
-            let has_begun =
+            let begun =
                 server.undo(epoch, SOLE_TAG, &mut done).map_err(|error| unavailable(claim, &error.to_string()))?;
-            if !has_begun {
+            if begun == 0 {
                 break;
             }
             wait_for_reply(server, done, claim).await?;
-            self.shared.undo_log.lock().confirm_undo();
-            steps += 1;
+            for _ in 0..begun {
+                self.shared.undo_log.lock().confirm_undo();
+            }
+            steps += begun;
         }
         let took = began.elapsed();
         tracing::info!(replica = %claim.replica, epoch, steps, ?took, "rolled a replica back to the end of an epoch");
@@ -401,7 +435,7 @@ impl ReplicaRegistryEntry {
     }
 }
 
-/// Tag of the single request that a replica gets between two sessions.
+/// Tag of the requests that a replica gets between two sessions.
 const SOLE_TAG: ReplicaOpTag = ReplicaOpTag(0);
 
 /// Executes such a request.
@@ -415,7 +449,7 @@ async fn execute(
     wait_for_reply(server, done, claim).await
 }
 
-/// Waits for such a request. `done` already has the reply if the request ended at once.
+/// Waits for such requests, and fails if any has. `done` already has the replies of those that ended at once.
 async fn wait_for_reply(
     server: &mut LocalReplicaIoHandler,
     mut done: Vec<ReplicaReply>,
@@ -426,7 +460,7 @@ async fn wait_for_reply(
         if server.is_idle() { Poll::Ready(()) } else { Poll::Pending }
     })
     .await;
-    match done.pop().map(|reply| reply.outcome) {
+    match done.into_iter().map(|reply| reply.outcome).max_by_key(Result::is_err) {
         Some(Ok(_)) => Ok(()),
         Some(Err(failure)) => Err(unavailable(claim, &failure.to_string())),
         None => Err(unavailable(claim, "it did not respond to a request")),

@@ -179,6 +179,7 @@ impl ReplicaRegistry {
         }
         let dirty_map = pollux_mirror::ReplicaDirtyBitmaps::default();
         Some(OpenedReplicaSession {
+            gateway: None,
             client: LocalReplica::new(slot),
             dirty_map,
             boot_id: String::new(),
@@ -428,6 +429,18 @@ async fn replica_rolls_back_to_the_takeover_epoch() {
     assert_eq!(blocks_after_a_takeover(Some(2)).await, [3, 0, 4, 0], "all writes belong to the unfinished epoch 2");
     // Negative control: without rollback, the disk is newer than the guest's memory.
     assert_eq!(blocks_after_a_takeover(None).await, [3, 0, 4, 0]);
+}
+
+#[tokio::test]
+async fn undo_log_outlasts_a_reconnection_to_the_storage() {
+    let fixture = with_half_an_epoch().await;
+    fixture.registry.interrupt_session(claim(1, 5).replica, "its server has restarted").await;
+    assert_eq!(blocks_of(&fixture, &claim(2, 6), Some(1)).await, [1, 1, 0, 0]);
+
+    // Negative control: this forgets the old data.
+    let fixture = with_half_an_epoch().await;
+    fixture.registry.end_session(claim(1, 5).replica, "it has another gateway").await;
+    assert_eq!(blocks_of(&fixture, &claim(2, 6), Some(1)).await, [3, 0, 4, 0]);
 }
 
 #[tokio::test]

@@ -23,6 +23,8 @@ pub struct ReplicaClaim {
     pub session: ReplicaSessionId,
     /// The volume's size, in bytes.
     pub size: u64,
+    /// For a shared replica, the generation of its gateway as the writer knows it. No earlier one serves the session.
+    pub gateway: Option<Generation>,
 }
 
 impl ReplicaClaim {
@@ -31,7 +33,7 @@ impl ReplicaClaim {
     pub fn new(volume: VolumeId, replica: ReplicaId, generation: Generation, owner: Owner, size: u64) -> Self {
         static LAST: AtomicU64 = AtomicU64::new(0);
         let session = ReplicaSessionId(LAST.fetch_add(1, Ordering::Relaxed) + 1);
-        Self { volume, replica, generation, owner, session, size }
+        Self { volume, replica, generation, owner, session, size, gateway: None }
     }
 }
 
@@ -48,4 +50,6 @@ pub struct OpenedReplicaSession<S> {
     /// The highest generation under which a guest may have written to it. `None`: its node runs an older version, which
     /// does not say.
     pub written_generation: Option<Generation>,
+    /// That of its claim.
+    pub gateway: Option<Generation>,
 }

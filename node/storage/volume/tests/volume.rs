@@ -55,6 +55,8 @@ struct VolumeFixtureInner {
     full: watch::Sender<BTreeSet<ReplicaId>>,
     /// Replicas that take requests, and never reply.
     hung: watch::Sender<BTreeSet<ReplicaId>>,
+    /// The generation of the gateway of R1, if that is shared.
+    gateway: Mutex<Option<Generation>>,
     /// Number of requests for a digest.
     digests: AtomicU32,
     /// Number of connections opened, by replica.
@@ -122,11 +124,12 @@ impl ReplicaConnector for TestReplicaConnector {
     fn open(&self, replica: ReplicaId) -> BoxFuture<'static, Result<ConnectedReplica, BoxError>> {
         let inner = Arc::clone(&self.0);
         let generation = self.1;
+        let gateway = self.gateway(replica);
         Box::pin(async move {
             if inner.cut.borrow().contains(&replica) || replica == R3 {
                 return Err("the link is cut".into());
             }
-            let claim = ReplicaClaim::new(VolumeId(1), replica, generation, ME, SIZE);
+            let claim = ReplicaClaim { gateway, ..ReplicaClaim::new(VolumeId(1), replica, generation, ME, SIZE) };
             let registry = inner.registry.lock().unwrap().clone();
             let opened = registry.open(&claim, &inner.locations[&replica]).await?.boxed();
             *inner.opened.lock().unwrap().entry(replica).or_default() += 1;
@@ -139,6 +142,10 @@ impl ReplicaConnector for TestReplicaConnector {
             };
             Ok(ConnectedReplica { client: Box::new(client), ..opened })
         })
+    }
+
+    fn gateway(&self, replica: ReplicaId) -> Option<Generation> {
+        self.0.gateway.lock().unwrap().filter(|_| replica == R1)
     }
 
     fn propose_change(&self, change: InSyncSetChange) -> BoxFuture<'static, ()> {
@@ -203,6 +210,7 @@ impl VolumeFixture {
             hung: watch::Sender::default(),
             digests: AtomicU32::default(),
             opened: Mutex::default(),
+            gateway: Mutex::default(),
             budget: watch::Sender::default(),
             grant_requests: AtomicU32::default(),
             set: watch::Sender::new(set),
@@ -573,6 +581,23 @@ async fn a_replica_that_missed_writes_in_lockstep_stays_outside_while_an_epoch_n
     let notified = poll_while(&mut volume, handle.end_epoch(vec![R1, R3], epoch(3, 2))).await;
     assert_eq!(notified, [R1], "the volume does not have the other one");
     poll_until(&mut volume, "R2 in the set again", || fixture.members() == [R1, R2].into()).await;
+}
+
+#[tokio::test]
+async fn no_write_after_an_epoch_passes_through_a_former_gateway() {
+    let fixture = VolumeFixture::new();
+    fixture.inner.set.send_modify(|set| (set.members, set.replicas) = ([R1].into(), [R1].into()));
+    *fixture.inner.gateway.lock().unwrap() = Some(Generation(1));
+    let (mut volume, handle) = fixture.start().await;
+
+    // The first gateway still works, as one does that has not been fenced yet.
+    for (ended_epoch, gateway, sessions) in [(1, 1, 1), (2, 2, 2), (3, 2, 2)] {
+        *fixture.inner.gateway.lock().unwrap() = Some(Generation(gateway));
+        let epoch = EpochBoundary { pair_number: 1, ended_epoch, acknowledged_epoch: 0 };
+        poll_while(&mut volume, handle.end_epoch(vec![R1], Some(epoch))).await;
+        write(&mut volume, 0, 1, 4096).await.unwrap();
+        assert_eq!(fixture.opened(R1), sessions, "after epoch {ended_epoch}");
+    }
 }
 
 #[tokio::test]

@@ -18,7 +18,7 @@ use crate::{
 const OWN_IMAGE_PREFIX: &str = "pollux-";
 
 impl CreationService {
-    /// Checks an image, and returns the volume that it is to become. `None`: an earlier attempt has created that.
+    /// Checks an image, and returns the volume that it is to become. `None`: an earlier attempt has completed that.
     pub(crate) async fn plan_adoption(
         &self,
         state: &ClusterState,
@@ -41,8 +41,12 @@ impl CreationService {
 
         let is_from_image =
             |replica: &Replica| replica.pool == record.id && replica.adopted_image.as_deref() == Some(&image);
-        if state.volume_named(&name).is_some_and(|volume| volume.replicas.values().any(is_from_image)) {
-            return Ok(None);
+        if let Some(volume) = state.volume_named(&name).filter(|volume| volume.replicas.values().any(is_from_image)) {
+            if volume.pending_replicas().next().is_none() {
+                return Ok(None);
+            }
+            // The image may have either name by now, which the gateway finds out.
+            return Ok(Some(NewVolume::new(name, volume.size, vec![record.id], NewVolumeSource::Adopted(image))));
         }
         let inspected = shared_pool_step(self.local.require_volumes()?.inspect_foreign_image(storage, &image)).await;
         let bytes = inspected.map_err(|error| {

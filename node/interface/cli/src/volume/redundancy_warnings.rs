@@ -50,8 +50,9 @@ pub(crate) async fn warn_of_migration(client: &ApiClient, name: &str, to: &str) 
     }
 
     let volumes = client.volumes().await.unwrap_or_default();
-    let is_in_sync_on_host =
-        |volume: &VolumeView| volume.replicas.iter().any(|replica| replica.node == host && replica.in_sync);
+    let is_in_sync_on_host = |volume: &VolumeView| {
+        volume.replicas.iter().any(|replica| replica.in_sync && (replica.node == host || replica.node == SHARED))
+    };
     let mut of_vm = volumes.iter().filter(|volume| volume.vm.as_deref() == Some(name));
     if let Some(volume) = of_vm.find(|volume| !is_in_sync_on_host(volume)) {
         let reason = format!("{host} does not have volume {} in sync", volume.name);
@@ -127,8 +128,8 @@ fn unmet_need(protection: Protection, volumes: &[Nodes<'_>]) -> Option<&'static 
             volumes.iter().any(|nodes| !survives_any_host(nodes)).then_some("a restart needs each volume on two nodes")
         }
         Protection::Lockstep => {
-            let mut common = volumes.iter().cloned().reduce(|all, next| &all & &next)?;
-            common.remove(SHARED);
+            let local = volumes.iter().filter(|nodes| !nodes.contains(SHARED));
+            let common = local.cloned().reduce(|all, next| &all & &next)?;
             (common.len() < 2).then_some("lockstep needs two nodes that have all of its volumes")
         }
     }
@@ -147,5 +148,6 @@ mod tests {
         assert_eq!(holds(["n1", "n2"]), [true, true]);
         assert_eq!(holds(["n2", "n3"]), [true, false]);
         assert_eq!(holds(["n2", "n2"]), [false, false]);
+        assert_eq!(holds([SHARED, "n3"]), [true, true]);
     }
 }

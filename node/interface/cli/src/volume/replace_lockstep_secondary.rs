@@ -61,6 +61,7 @@ async fn until_replaced(client: &ApiClient, vm: VmView, node: &str) -> Result<()
 fn node_losing_last_replica<'a>(volume: &'a VolumeView, place: &str) -> Option<&'a str> {
     let in_sync = || volume.replicas.iter().filter(|replica| replica.in_sync);
     let node = &in_sync().find(|replica| replica.place == place)?.node;
-    let in_sync_on_node = in_sync().filter(|replica| replica.node == *node).count();
+    // A shared replica has no node, and serves any secondary.
+    let in_sync_on_node = in_sync().filter(|replica| replica.node == *node || replica.node.is_empty()).count();
     if in_sync_on_node == 1 { Some(node) } else { None }
 }

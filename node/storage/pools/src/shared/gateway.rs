@@ -11,12 +11,14 @@ use std::{collections::HashMap, time::Duration};
 use parking_lot::Mutex;
 use pollux_disk::SidecarKind;
 use pollux_gateway::GatewayClaim;
+use pollux_mirror::UndoLogError;
 use pollux_state::{
-    ClusterState, Command, VolumeCommand,
-    id::{ReplicaId, VolumeId},
+    ClusterState, Command, VmCommand, VolumeCommand,
+    id::{Generation, ReplicaId, VolumeId},
     limits::FAILURE_REASON_MAX,
     shared_pool::{Gateway, SharedStorage},
     text_sanitizing::clip,
+    vm::Vm,
     volume::Volume,
 };
 use pollux_volume::ReplicaStorage;
@@ -40,6 +42,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay after a failure. It doubles with each that follows, since each takeover may add to Ceph's blocklist.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
+
+/// The reason with which sessions end.
+const CLOSED: &str = "its gateway has closed it";
 
 /// `None`: the image is being opened.
 type ImageStatus = Option<Result<OpenImage, SharedPoolError>>;
@@ -78,6 +83,7 @@ impl NodeStorage {
         &self,
         replica: ReplicaId,
         gateway: Gateway,
+        rewind: Option<Generation>,
     ) -> Result<Box<dyn ReplicaStorage>, SharedPoolError> {
         if gateway.node != self.inner.me.node {
             return Err(SharedPoolError::NotGateway);
@@ -90,7 +96,8 @@ impl NodeStorage {
         let mut status = self.start_gateway(replica);
         let settled = timeout(OPEN_TIMEOUT, status.wait_for(is_settled)).await;
         let settled = settled.map_err(|_| SharedPoolError::Timeout(OPEN_TIMEOUT))?;
-        let image = settled.ok().and_then(|status| status.clone()).ok_or(SharedPoolError::NotGateway)??;
+        let mut image = settled.ok().and_then(|status| status.clone()).ok_or(SharedPoolError::NotGateway)??;
+        image.rewind = rewind;
         Ok(Box::new(image))
     }
 
@@ -109,7 +116,9 @@ impl NodeStorage {
         let volume = state.volume_of_replica(id)?;
         let replica = volume.replicas.get(&id)?;
         let gateway = replica.gateway.filter(|gateway| gateway.node == self.inner.me.node)?;
-        let is_needed = !replica.is_healthy() || state.live_writer(volume).is_some();
+        // A secondary needs its undo log most when the writer is gone.
+        let keeps_undo_log = vm_of(state, volume.id).is_some_and(|vm| vm.undo_log_node().is_some());
+        let is_needed = !replica.is_healthy() || state.live_writer(volume).is_some() || keeps_undo_log;
         if !is_needed || self.inner.cancel.is_cancelled() {
             return None;
         }
@@ -156,6 +165,7 @@ impl NodeStorage {
     async fn run_gateway(self, replica: ReplicaId, status: watch::Sender<ImageStatus>) {
         while let Some(duty) = self.next_duty(replica) {
             self.fulfil(duty, &status).await;
+            self.inner.registry.end_session(replica, CLOSED).await;
             // The next duty does not begin with this one's error.
             status.send_replace(None);
         }
@@ -208,6 +218,8 @@ impl NodeStorage {
         let if_missing = match duty.adopted_image.as_deref() {
             // One that was created and is missing is lost: an empty image would pass for a complete one.
             _ if duty.is_created => IfMissing::Fail,
+            // The user was told that the import has failed, and may use the image again.
+            Some(_) if duty.failure.is_some() => IfMissing::Fail,
             Some(foreign_image) => IfMissing::Adopt(foreign_image),
             None => IfMissing::Create,
         };
@@ -245,17 +257,37 @@ impl NodeStorage {
             () = work => {}
             // A proposal or the storage may hang.
             () = self.duty_over(duty) => {}
+            () = self.end_pairs_that_overflow(duty) => {}
             () = image.control.keep_alive() => {}
             () = image.lost.cancelled() => {}
         }
     }
 
+    /// A volume's last replica cannot be evicted when its undo log is full, so this secondary resigns instead. The refused
+    /// write is repeated through the next gateway (safety rule 13). Never returns.
+    async fn end_pairs_that_overflow(&self, duty: &Duty) {
+        loop {
+            self.inner.registry.wait_for_undo_overflow(duty.replica).await;
+            let resignation = vm_of(&self.state(), duty.volume).and_then(|vm| {
+                let pair = vm.pair.as_ref().filter(|pair| pair.secondary == self.inner.me)?;
+                Some(VmCommand::EndPair {
+                    vm: vm.id,
+                    op: pair.op,
+                    expect: vm.generation,
+                    reason: UndoLogError::Full.to_string(),
+                })
+            });
+            if let Some(resignation) = resignation {
+                self.propose(resignation.into()).await;
+            }
+        }
+    }
+
     /// Ends the session, and releases the image if its requests finish in time.
     async fn close_image(&self, replica: ReplicaId, image: OpenImage) {
-        let why = "its gateway has closed it";
         // An image that counts as lost may still allow it. A Ceph worker refuses if it has requests in flight.
         let releasing = async {
-            self.inner.registry.end_session(replica, why).await;
+            self.inner.registry.interrupt_session(replica, CLOSED).await;
             image.control.release().await
         };
         let released = timeout(CLOSE_TIMEOUT, releasing).await;
@@ -264,18 +296,26 @@ impl NodeStorage {
         }
         // That ends all requests, so the session ends at once.
         image.control.abort();
-        self.inner.registry.end_session(replica, why).await;
+        self.inner.registry.interrupt_session(replica, CLOSED).await;
     }
 
     /// Tells the log of a replica that cannot be created, or that no other gateway could use either.
     async fn report_open_failure(&self, duty: &Duty, error: &SharedPoolError) {
         let is_lost = error.is_missing() || error.is_damaged();
         let reason = clip(&error.to_string(), FAILURE_REASON_MAX);
-        if (is_lost || !duty.is_created) && duty.failure.as_ref() != Some(&reason) {
+        let is_known = match &duty.failure {
+            Some(_) if duty.adopted_image.is_some() && !duty.is_created => true,
+            known => known.as_ref() == Some(&reason),
+        };
+        if (is_lost || !duty.is_created) && !is_known {
             let Duty { volume, replica, .. } = *duty;
             self.propose(Command::Volume(VolumeCommand::ReplicaFailed { volume, replica, reason })).await;
         }
     }
+}
+
+fn vm_of(state: &ClusterState, volume: VolumeId) -> Option<&Vm> {
+    state.vms.get(&state.volumes.get(&volume)?.attached_vm?)
 }
 
 async fn prepare_activity_log(control: &dyn ImageControl, duty: &Duty) -> Result<(), SharedPoolError> {

@@ -58,8 +58,8 @@ impl NodeStorage {
         }
     }
 
-    /// `record` stands in for a pool that has been removed.
-    fn wait_for_turn(&self, record: &Pool) -> Duration {
+    /// The head start of the hosts before this one. `record` stands in for a pool that has been removed.
+    pub(crate) fn wait_for_turn(&self, record: &Pool) -> Duration {
         let state = self.state();
         let pool = state.pools.get(&record.id).unwrap_or(record);
         let earlier = state.hosts().filter(|host| host.id < self.inner.me.node && state.can_stand_in(host.id, pool));

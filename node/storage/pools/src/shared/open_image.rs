@@ -29,6 +29,8 @@ const BOOT_ID: &str = "shared";
 pub(super) struct OpenImage {
     /// That of this node as its gateway.
     pub(super) generation: Generation,
+    /// See [`ReplicaStorage::rewind`].
+    pub(super) rewind: Option<Generation>,
     pub(super) control: Arc<dyn ImageControl>,
     /// `None` while it is lent.
     data: Arc<Mutex<Option<Box<dyn ImageData>>>>,
@@ -45,7 +47,13 @@ struct LentData {
 
 impl OpenImage {
     pub(super) fn new(generation: Generation, TakenImage { data, control }: TakenImage) -> Self {
-        Self { generation, control, data: Arc::new(Mutex::new(Some(data))), lost: CancellationToken::new() }
+        Self {
+            generation,
+            rewind: None,
+            control,
+            data: Arc::new(Mutex::new(Some(data))),
+            lost: CancellationToken::new(),
+        }
     }
 
     fn sidecar_error(&self, error: SharedPoolError) -> SidecarError {
@@ -73,9 +81,8 @@ impl ReplicaStorage for OpenImage {
         BOOT_ID.to_owned()
     }
 
-    /// A lockstep guest resumes only on a replica of its secondary's own.
     fn rewind(&self) -> Option<Generation> {
-        None
+        self.rewind
     }
 
     fn gateway_generation(&self) -> Option<Generation> {

@@ -33,6 +33,11 @@ impl PoolProbes {
         self.by_pool.lock().insert(pool, ProbeResult { at: Instant::now(), space });
     }
 
+    /// `None`: the pool has not responded lately.
+    pub(crate) fn space(&self, pool: PoolId) -> Option<PoolCapacity> {
+        self.by_pool.lock().get(&pool).filter(|result| result.at.elapsed() <= SILENCE_MAX)?.space.clone().ok()
+    }
+
     pub(crate) fn forget(&self, pool: PoolId) {
         self.by_pool.lock().remove(&pool);
     }

@@ -88,7 +88,6 @@ impl Image {
         Ok(Self { library: pool.library, handle })
     }
 
-    /// Unlike its name, this is never reused.
     /// Such a client does not count as one of its users.
     pub(crate) fn open_read_only(pool: RadosPool, name: &str) -> Result<Self, Errno> {
         let name = c_string(name)?;
@@ -138,6 +137,7 @@ impl Image {
         check(unsafe { (self.library.rbd_update_features)(self.handle, features, 0) }).map(drop)
     }
 
+    /// Unlike its name, this is never reused.
     pub(crate) fn id(&self) -> Result<String, Errno> {
         let mut id = [0; ID_BYTES_MAX];
         // SAFETY: the library writes at most `id.len()` bytes.

@@ -10,10 +10,11 @@ use crate::{
 
 /// Checks that an image can be adopted, and returns its size in bytes.
 pub(super) fn inspect(pool: ConnectedPool, name: &str) -> Result<u64, RbdError> {
-    let image = open_read_only(pool, name)?;
-    if let Some(client) = image.any_watcher().context("list the image's users")? {
+    if let Some(client) = open_read_only(pool, name)?.any_watcher().context("list the image's users")? {
         return Err(RbdError::InUse(client));
     }
+    // librbd tells only a client that may write who has the lock. Opening the image does not take it.
+    let image = Image::open(pool.objects, name).context("open the image")?;
     if let Some(owner) = super::fence::lock_owner(&image)? {
         return Err(RbdError::ForeignLock(owner));
     }

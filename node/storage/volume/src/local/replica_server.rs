@@ -282,6 +282,7 @@ impl LocalReplicaIoHandler {
         let kept = self.shared.undo_log.lock().record(at..end, old_data, data_bytes);
         if let Err(full) = kept {
             // A write that could not be undone must not happen (safety rule 13).
+            self.shared.undo_overflow.notify_waiters();
             let ReplicaServerPendingOp { tag, .. } = self.pending.remove(key);
             done.push(ReplicaReply { tag, outcome: Err(ReplicaOpError::Io(full.to_string())) });
         } else if end < request.range.end {
@@ -398,8 +399,8 @@ impl LocalReplicaIoHandler {
         done.push(ReplicaReply { tag, outcome });
     }
 
-    /// Begins the next step of undoing writes back to the end of an epoch, when nothing is in flight. A reply for
-    /// `tag` follows when it is done. `false`: nothing is left to undo.
+    /// Begins the next steps of undoing writes back to the end of an epoch, when nothing is in flight. Returns their
+    /// number, which is 0 if nothing is left to undo. A reply for `tag` follows for each.
     ///
     /// # Errors
     /// The reason why that is impossible.
@@ -408,20 +409,28 @@ impl LocalReplicaIoHandler {
         to: u64,
         tag: ReplicaOpTag,
         done: &mut Vec<ReplicaReply>,
-    ) -> Result<bool, UndoLogError> {
+    ) -> Result<usize, UndoLogError> {
         let mut undo_log = self.shared.undo_log.lock();
-        let request = match undo_log.undo(to)? {
-            None => return Ok(false),
+        let restore = |(range, old_data): (&std::ops::Range<u64>, &Vec<ReadSegment>)| ReplicaRequest {
+            tag,
+            op: ReplicaOp::Copy { read: tag },
+            range: range.clone(),
+            data: old_data.clone(),
+        };
+        let requests = match undo_log.undo(to)? {
+            None => Vec::new(),
             Some(DiskWriteUndoStep::Flush) => {
-                ReplicaRequest { tag, op: ReplicaOp::Flush, range: 0..0, data: Vec::new() }
+                vec![ReplicaRequest { tag, op: ReplicaOp::Flush, range: 0..0, data: Vec::new() }]
             }
-            Some(DiskWriteUndoStep::Restore(range, old_data)) => {
-                ReplicaRequest { tag, op: ReplicaOp::Copy { read: tag }, range: range.clone(), data: old_data.clone() }
-            }
+            Some(DiskWriteUndoStep::Restore(..)) => undo_log.concurrent_restores().map(restore).collect(),
         };
         drop(undo_log);
-        self.begin(request, done);
-        Ok(true)
+
+        let count = requests.len();
+        for request in requests {
+            self.begin(request, done);
+        }
+        Ok(count)
     }
 
     /// Starts the log's next job, if it has one.

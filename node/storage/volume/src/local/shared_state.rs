@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use pollux_disk::ReadSegment;
 use pollux_mirror::UndoLog;
 use pollux_wire::id::Generation;
+use tokio::sync::Notify;
 
 use super::space_backoff::NoSpaceBackoff;
 
@@ -18,6 +19,8 @@ pub(crate) struct SharedReplicaState {
     /// Replaced data, kept for undoing writes. It is needed after the owner, and the session with it, has died.
     /// Hold the lock only briefly.
     pub(crate) undo_log: Arc<Mutex<UndoLog<Vec<ReadSegment>>>>,
+    /// Notified when a write is refused because the undo log is full.
+    pub(crate) undo_overflow: Arc<Notify>,
     /// Set if its last write ran out of space.
     pub(crate) space_backoff: NoSpaceBackoff,
     written: Arc<AtomicU64>,

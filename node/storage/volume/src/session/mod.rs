@@ -57,6 +57,8 @@ struct ReplicaOpenRequest {
     /// Replies should say how long the replica took. Older versions reject such replies.
     #[serde(default)]
     wants_service_times: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    gateway: Option<Generation>,
 }
 
 /// The response to it.

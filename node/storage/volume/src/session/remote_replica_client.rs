@@ -138,7 +138,7 @@ impl RemoteReplica {
         claim: &ReplicaClaim,
     ) -> Result<OpenedReplicaSession<Self>, RemoteReplicaOpenError> {
         let node = to.node;
-        let ReplicaClaim { volume, replica, generation, owner, session, size } = *claim;
+        let ReplicaClaim { volume, replica, generation, owner, session, size, gateway } = *claim;
         // The owner's node is left out: the server takes it from the link, which authenticates the sender.
         let request = ReplicaOpenRequest {
             volume,
@@ -148,6 +148,7 @@ impl RemoteReplica {
             session,
             size,
             wants_service_times: true,
+            gateway,
         };
         let header = Bytes::from(cbor_record::encode(&request, EncodedSizeLimit::Small).expect("numbers fit"));
 
@@ -180,6 +181,7 @@ impl RemoteReplica {
                     blake3,
                 };
                 Ok(OpenedReplicaSession {
+                    gateway,
                     client,
                     // Changed blocks travel in their own field, so that older versions can decode the rest.
                     dirty_map: report.with_changes(changes),

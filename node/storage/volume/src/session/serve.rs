@@ -79,7 +79,7 @@ pub async fn serve(
         Err(SessionRefusal::Unavailable { replica: claim.replica, why })
     });
     match opened {
-        Ok(OpenedReplicaSession { client, dirty_map, boot_id, written_generation: written }) => {
+        Ok(OpenedReplicaSession { client, dirty_map, boot_id, written_generation: written, .. }) => {
             // A coarser bitmap keeps the response small, and still has every change.
             let changes = dirty_map.changes().map(|chunks| chunks.coarsen(CHANGE_RUNS_MAX));
             let inbox = registry.copy_streams().open(claim);
@@ -133,8 +133,8 @@ fn decode_request(header: &Bytes) -> Result<ReplicaOpenRequest, codec::WireDecod
 }
 
 fn claim_of(peer: &VerifiedPeer, request: &ReplicaOpenRequest) -> ReplicaClaim {
-    let ReplicaOpenRequest { volume, replica, generation, incarnation, session, size, .. } = *request;
-    ReplicaClaim { volume, replica, generation, owner: Owner { node: peer.node, incarnation }, session, size }
+    let ReplicaOpenRequest { volume, replica, generation, incarnation, session, size, gateway, .. } = *request;
+    ReplicaClaim { volume, replica, generation, owner: Owner { node: peer.node, incarnation }, session, size, gateway }
 }
 
 async fn open(

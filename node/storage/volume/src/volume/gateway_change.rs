@@ -1,11 +1,11 @@
-//! Repeats the guest's requests that fail while a shared replica gets another gateway.
+//! Follows a shared replica to another gateway, and repeats the guest's requests that fail meanwhile.
 //!
 //! That happens after every migration. QEMU would repeat them just the same (safety rule 16), but only after it has
 //! paused the guest.
 
 use std::time::Duration;
 
-use pollux_mirror::ReplicaOpError;
+use pollux_mirror::{MirrorInput, ReplicaOpError};
 
 use super::{PendingGuestIo, Requester, Volume};
 
@@ -13,6 +13,15 @@ use super::{PendingGuestIo, Requester, Volume};
 const REPEAT_FOR: Duration = Duration::from_secs(20);
 
 impl Volume {
+    /// Stops using former gateways. Those may be dead. Or they still work, until they are fenced: a write that passed
+    /// through one would be missing in the undo log of a lockstep secondary (safety rule 13).
+    pub(super) fn leave_former_gateways(&mut self) {
+        for replica in self.peers.leave_former_gateways() {
+            self.cancel_probes(replica);
+            self.apply(MirrorInput::Disconnected { replica, reason: "it has another gateway".to_owned() });
+        }
+    }
+
     /// True if a failed request should wait for [`Self::repeat_requests`].
     pub(super) fn may_repeat(&self, request: &PendingGuestIo, failure: &ReplicaOpError) -> bool {
         matches!((&request.requester, failure), (Requester::Guest(_), ReplicaOpError::Io(_)))

@@ -286,6 +286,7 @@ impl Volume {
             VolumeControlRequest::Relinquish => self.relinquish(),
             VolumeControlRequest::Epoch { replicas, epoch, done } => {
                 self.mirror.set_lockstep(epoch.is_some());
+                self.leave_former_gateways();
                 let notified = self.peers.end_epoch(&replicas, epoch);
                 // The guest continues in any case.
                 let _ = done.send(notified);

@@ -468,6 +468,7 @@ impl Volume {
         self.expire_held_requests();
         self.apply(MirrorInput::Tick);
         self.offer_credit(credit);
+        self.leave_former_gateways();
         self.peers.tick(&self.mirror, now);
         self.repeat_requests();
         self.try_seal();

@@ -17,7 +17,10 @@ use pollux_mirror::{
     EpochBoundary, ExtentSet, Millis, Mirror, MirrorInput, RangeDigestAlgorithm, ReplicaOp, ReplicaOpError,
     ReplicaOpTag, VolumeChunkSet,
 };
-use pollux_wire::{id::ReplicaId, rpc_error_codes::BoxError};
+use pollux_wire::{
+    id::{Generation, ReplicaId},
+    rpc_error_codes::BoxError,
+};
 use tokio::sync::oneshot;
 
 use super::{
@@ -61,6 +64,8 @@ struct ReplicaConnection {
     opening: Option<BoxFuture<'static, Result<ConnectedReplica, BoxError>>>,
     /// The boot id of its host at the last contact.
     boot_id: Option<String>,
+    /// The generation of the gateway that its session or its last attempt is with, if it is shared.
+    gateway: Option<Generation>,
     last_error: Option<String>,
     /// A session was opened, and has neither broken nor failed to reopen.
     reachable: bool,
@@ -92,9 +97,16 @@ impl ReplicaConnections {
     }
 
     /// Adds a session that was open before the mirror began.
-    pub(super) fn attach(&mut self, replica: ReplicaId, client: Box<dyn ReplicaClient>, boot_id: String) {
+    pub(super) fn attach(
+        &mut self,
+        replica: ReplicaId,
+        client: Box<dyn ReplicaClient>,
+        boot_id: String,
+        gateway: Option<Generation>,
+    ) {
         let peer = self.all.entry(replica).or_default();
         peer.client = Some(client);
+        peer.gateway = gateway;
         peer.boot_id = Some(boot_id);
         peer.last_error = None;
         peer.reachable = true;
@@ -184,7 +196,26 @@ impl ReplicaConnections {
     }
 
     pub(super) fn has_healthy_shared_replica(&self, mirror: &Mirror) -> bool {
-        self.all.keys().any(|id| mirror.is_healthy(*id) && self.connector.is_shared(*id))
+        self.all.keys().any(|id| mirror.is_healthy(*id) && self.is_shared(*id))
+    }
+
+    pub(super) fn is_shared(&self, replica: ReplicaId) -> bool {
+        self.connector.gateway(replica).is_some()
+    }
+
+    /// Ends all sessions and attempts with former gateways, and returns the replicas that had a session.
+    pub(super) fn leave_former_gateways(&mut self) -> Vec<ReplicaId> {
+        let mut disconnected = Vec::new();
+        for (id, peer) in self.all.iter_mut().filter(|(_, peer)| peer.gateway.is_some()) {
+            let gateway = self.connector.gateway(*id);
+            if gateway > peer.gateway {
+                disconnected.extend(peer.client.take().map(|_| *id));
+                peer.opening = None;
+                peer.gateway = gateway;
+                peer.retry_at = 0;
+            }
+        }
+        disconnected
     }
 
     pub(super) fn has_healthy_session(&self, mirror: &Mirror) -> bool {
@@ -284,6 +315,7 @@ impl ReplicaConnections {
             let is_useful = mirror.is_healthy(*id) || may_resync;
             let is_disconnected = peer.client.is_none() && peer.opening.is_none();
             if is_useful && is_disconnected && peer.retry_at <= now {
+                peer.gateway = self.connector.gateway(*id);
                 peer.opening = Some(self.connector.open(*id));
             }
         }
@@ -412,13 +444,13 @@ impl Volume {
         let mut active = ExtentSet::default();
         for (replica, opened) in opened {
             match opened {
-                Ok(ConnectedReplica { client, dirty_map, boot_id, .. }) => {
+                Ok(ConnectedReplica { client, dirty_map, boot_id, gateway, .. }) => {
                     active.union(dirty_map.active());
                     if self.peers.detect_reboot(replica, &boot_id) {
                         rebooted.push(replica);
                         lost.push((replica, "its host has rebooted".to_owned()));
                     }
-                    self.peers.attach(replica, client, boot_id);
+                    self.peers.attach(replica, client, boot_id, gateway);
                 }
                 Err(reason) => lost.push((replica, reason.to_string())),
             }
@@ -459,7 +491,7 @@ impl Volume {
     }
 
     fn on_session_opened(&mut self, replica: ReplicaId, session: ConnectedReplica) {
-        let ConnectedReplica { client, dirty_map, boot_id, .. } = session;
+        let ConnectedReplica { client, dirty_map, boot_id, gateway, .. } = session;
         // The replica's state may have changed while the session was being opened.
         let was_outside = self.mirror.can_resync(replica);
         let is_useful = was_outside || self.mirror.is_healthy(replica);
@@ -468,7 +500,7 @@ impl Volume {
         }
 
         let rebooted = self.peers.detect_reboot(replica, &boot_id);
-        self.peers.attach(replica, client, boot_id);
+        self.peers.attach(replica, client, boot_id, gateway);
         // This must be the first event of the new session, and may change the replica's state again.
         if rebooted {
             self.apply(MirrorInput::Rebooted { replica });

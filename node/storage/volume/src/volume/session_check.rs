@@ -24,6 +24,11 @@ impl VolumeHandle {
 
 impl Volume {
     pub(super) fn check_session(&mut self, replica: ReplicaId, answered: oneshot::Sender<()>) {
+        if self.mirror.is_healthy(replica) && self.peers.is_shared(replica) {
+            // It stays in the set when its session ends, and its gateway may be changing just now.
+            let _ = answered.send(());
+            return;
+        }
         // A hung replica would otherwise collect the checks that their callers have given up.
         self.session_checks.retain(|_, check| !check.answered.is_closed());
         if self.mirror.is_healthy(replica)

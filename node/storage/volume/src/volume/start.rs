@@ -76,8 +76,8 @@ pub type ConnectedReplica = OpenedReplicaSession<Box<dyn ReplicaClient>>;
 impl<S: ReplicaClient + 'static> OpenedReplicaSession<S> {
     /// Erases whether the replica is local or remote.
     pub fn boxed(self) -> ConnectedReplica {
-        let Self { client, dirty_map, boot_id, written_generation } = self;
-        ConnectedReplica { client: Box::new(client), dirty_map, boot_id, written_generation }
+        let Self { client, dirty_map, boot_id, written_generation, gateway } = self;
+        ConnectedReplica { client: Box::new(client), dirty_map, boot_id, written_generation, gateway }
     }
 }
 
@@ -86,9 +86,9 @@ pub trait ReplicaConnector: Send + Sync + 'static {
     /// Opens a session with a replica. Has a time limit of its own.
     fn open(&self, replica: ReplicaId) -> BoxFuture<'static, Result<ConnectedReplica, BoxError>>;
 
-    /// True if a replica is in a shared pool, so that its sessions end whenever its gateway changes.
-    fn is_shared(&self, _replica: ReplicaId) -> bool {
-        false
+    /// The generation of a replica's gateway; `None` unless it is in a shared pool. Its sessions end when that changes.
+    fn gateway(&self, _replica: ReplicaId) -> Option<Generation> {
+        None
     }
 
     /// Proposes a change of the set until the log answers. The set shows the result.
@@ -187,8 +187,8 @@ impl Volume {
             let is_complete = resync.missing.get(id).is_some_and(VolumeChunkSet::is_empty);
             match sessions.connected.remove(id) {
                 // A member that may differ from the authority has to leave the set first (safety rule 14).
-                Some(ConnectedReplica { client, boot_id, .. }) if members.contains(id) && is_complete => {
-                    volume.peers.attach(*id, client, boot_id);
+                Some(ConnectedReplica { client, boot_id, gateway, .. }) if members.contains(id) && is_complete => {
+                    volume.peers.attach(*id, client, boot_id, gateway);
                 }
                 // It leaves the set, or is outside: it gets a session when it catches up.
                 Some(_) => {}

@@ -308,7 +308,7 @@ impl ReplicaConnector for BenchReplicaConnector {
 
 fn connected<S: ReplicaClient + 'static>(opened: OpenedReplicaSession<S>) -> ConnectedReplica {
     let OpenedReplicaSession { client, dirty_map, boot_id, written_generation, .. } = opened;
-    ConnectedReplica { client: Box::new(client), dirty_map, boot_id, written_generation }
+    ConnectedReplica { client: Box::new(client), dirty_map, boot_id, written_generation, gateway: None }
 }
 
 struct BenchReplicaService {

@@ -4,13 +4,13 @@
 //! Volumes number epochs continuously across consecutive pairs, so the next secondary's copy names one that its
 //! replicas can roll back to.
 
-use std::time::Duration;
+use std::{future::pending, time::Duration};
 
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use pollux_replication::{GuestResult, ReplicatedGuestError};
 use pollux_state::id::{NodeId, ReplicaId, VolumeId};
-use pollux_volume::{EpochBoundary, VolumeHandover};
+use pollux_volume::{EpochBoundary, VolumeHandover, VolumeStatus};
 
 use super::{AttachedDrive, GuestDrives, LockstepSecondaryReplicas, pack, secondary_replicas::VolumeReplicas};
 
@@ -42,6 +42,14 @@ impl GuestDrives {
     /// Lockstep with the `number`th secondary begins: it has an in-sync replica of each volume, and the guest as of the
     /// epoch `after`, unless that is 0.
     pub(crate) async fn begin_pair(&self, number: u64, secondary: NodeId, after: u64) -> GuestResult<()> {
+        // The log's reply may have come before its entry. A write through the former gateway could not be undone.
+        let volumes = epoch_volumes(&self.state().drives);
+        for volume in volumes {
+            if !self.disks()?.wait_for_gateway(volume, secondary).await {
+                let name = self.name_of(volume);
+                return Err(ReplicatedGuestError(format!("the secondary is not the gateway of {name}")));
+            }
+        }
         // In a pair that follows another the guest is paused, and the volumes were in use a moment ago.
         if after == 0 {
             tokio::time::timeout(SESSION_CHECK_TIMEOUT, self.check_sessions(secondary)).await.unwrap_or(Ok(()))?;
@@ -172,6 +180,22 @@ impl GuestDrives {
             }
             changed.await;
         }
+    }
+
+    /// Waits until one of the volumes has no session with an in-sync replica.
+    pub(crate) async fn wait_for_unreachable_volume(&self) {
+        let is_unreachable =
+            |status: &VolumeStatus| !status.replicas.iter().any(|replica| replica.healthy && replica.reachable);
+        let statuses = self.all().into_iter().filter_map(|attached| Some(attached.handle?.status()));
+        let mut waits: FuturesUnordered<_> =
+            statuses.map(|mut status| async move { status.wait_for(is_unreachable).await.is_ok() }).collect();
+        while let Some(has_become_unreachable) = waits.next().await {
+            if has_become_unreachable {
+                return;
+            }
+        }
+        // All volumes have been closed.
+        pending().await
     }
 
     fn replicas_on(&self, volume: VolumeId, node: NodeId) -> GuestResult<Vec<ReplicaId>> {

@@ -6,8 +6,8 @@ use futures::future::BoxFuture;
 use pollux_disk::{IoEngineKind, Pool};
 use pollux_state::id::{Incarnation, Owner, ReplicaId};
 use pollux_volume::{
-    ConnectedReplica, InSyncSet, InSyncSetChange, LocalReplicaOpenParams, OpenedReplicaSession, ReplicaClaim,
-    ReplicaConnector, ReplicaRegistry, Volume, VolumeStartParams, VolumeUnavailable,
+    ConnectedReplica, InSyncSet, InSyncSetChange, LocalReplicaOpenParams, ReplicaClaim, ReplicaConnector,
+    ReplicaRegistry, Volume, VolumeStartParams, VolumeUnavailable,
 };
 use pollux_wire::rpc_error_codes::BoxError;
 use tokio::sync::watch;
@@ -38,8 +38,7 @@ impl ReplicaConnector for TestConnector {
             let me = Owner { node: NodeId(1), incarnation: Incarnation(1) };
             let claim = ReplicaClaim::new(VolumeId(1), replica, Generation(1), me, SIZE);
             let opened = registry.open(&claim, &path).await?;
-            let OpenedReplicaSession { client, dirty_map, boot_id, written_generation } = opened;
-            Ok(ConnectedReplica { client: Box::new(client), dirty_map, boot_id, written_generation })
+            Ok(opened.boxed())
         })
     }
 

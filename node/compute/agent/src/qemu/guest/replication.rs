@@ -252,7 +252,13 @@ impl ReplicableGuest for QemuGuest {
     }
 
     async fn is_responsive(&self) -> bool {
-        self.machine.status().await.is_ok()
+        tokio::select! {
+            biased;
+            status = self.machine.status() => status.is_ok(),
+            // A QEMU that is pausing waits for its disk requests, and responds to nothing. If the secondary was their
+            // gateway, only the end of the pair brings another.
+            () = self.drives.wait_for_unreachable_volume() => true,
+        }
     }
 
     async fn unpause(&self) -> GuestResult<()> {

@@ -1,0 +1,113 @@
+//! Lockstep with a single copy of the disk, in a shared pool (safety rule 13).
+
+use pollux_system_tests::{SETTLE, TestCluster, TestGuestClient, exit};
+use serde_json::Value;
+
+use crate::shared_storage::{
+    BLOCKS, Kind, Storage, assert_blocklisted, boot, check_guest, on_both_kinds, start, wait_gateway,
+};
+
+on_both_kinds! {
+    #[ignore = "slow: deploy/test --all"]
+    shared_disk_matches_memory_after_each_loss_of_a_host,
+    #[ignore = "slow: deploy/test --all"]
+    gateway_follows_each_change_of_the_pair,
+    #[ignore = "slow: deploy/test --all"]
+    pair_ends_if_its_secondary_cannot_undo,
+}
+
+/// Waits for lockstep, and returns the primary and the secondary.
+fn wait_protected(cluster: &TestCluster, via: &str) -> (String, String) {
+    let (owner, secondary) = cluster.enable_lockstep(via);
+    wait_gateway(cluster, "the secondary to be the gateway", |gateway| gateway == secondary);
+    (owner, secondary)
+}
+
+/// Kills the primary, checks the guest on the secondary, and starts the host again.
+fn fail_over(cluster: &TestCluster, guest: &TestGuestClient, boot: &str) {
+    let (owner, secondary) = wait_protected(cluster, "n3");
+    guest.wait_disk_progress(SETTLE);
+    cluster.kill(&owner);
+    cluster.wait_running_on(&secondary);
+    check_guest(guest, boot);
+    cluster.start_node(&owner);
+    cluster.wait_healthy();
+}
+
+fn shared_disk_matches_memory_after_each_loss_of_a_host(kind: Kind) {
+    let (cluster, mut storage) = start(kind);
+    let (guest, boot) = boot(&cluster);
+    // With two volumes, the undo journals are stored on the shared storage.
+    let _: Value = cluster.run("n3", "volume create logs --size 8M --pool shared").json();
+    wait_protected(&cluster, "n3");
+    let _ = cluster.run("n3", "volume attach logs --vm web").code(exit::OK);
+    let monitor = cluster.monitor(&guest);
+    monitor.wait_first_acks();
+
+    fail_over(&cluster, &guest, &boot);
+
+    let (_, secondary) = wait_protected(&cluster, "n3");
+    cluster.kill(&secondary);
+    check_guest(&guest, &boot);
+    cluster.start_node(&secondary);
+    cluster.wait_healthy();
+
+    if let Storage::Nfs(_) = storage {
+        // The secondary opens the replica anew, and must still know what to undo.
+        wait_protected(&cluster, "n3");
+        storage.set_down(true).unwrap();
+        storage.set_down(false).unwrap();
+    }
+    fail_over(&cluster, &guest, &boot);
+
+    guest.start_disk_workload(BLOCKS, 0);
+    guest.check_disk();
+    monitor.finish().assert_nothing_lost(&boot);
+}
+
+fn gateway_follows_each_change_of_the_pair(kind: Kind) {
+    let (cluster, storage) = start(kind);
+    let (guest, boot) = boot(&cluster);
+    let (first, second) = wait_protected(&cluster, "n3");
+    let third = cluster.third_node(&first, &second);
+
+    // A swap of roles, a new owner, and a new secondary.
+    for (line, secondary) in [
+        (format!("vm migrate web --to {second}"), &first),
+        (format!("vm migrate web --to {third}"), &first),
+        (format!("vm protect web lockstep --secondary {second}"), &second),
+    ] {
+        let _ = cluster.run("n3", &line).code(exit::OK);
+        cluster.wait_protected_by("n3", secondary);
+        wait_gateway(&cluster, "the gateway to follow", |gateway| gateway == secondary);
+        check_guest(&guest, &boot);
+    }
+    let events = cluster.run("n3", "events").out;
+    assert!(!events.contains("continues without protection"), "{events}");
+    assert_blocklisted(&storage, 1);
+
+    fail_over(&cluster, &guest, &boot);
+}
+
+fn pair_ends_if_its_secondary_cannot_undo(kind: Kind) {
+    let (cluster, storage) = start(kind);
+    let (guest, boot) = boot(&cluster);
+    let _: Value = cluster.run("n2", "volume grow data --size 400M").json();
+    guest.shell("dd if=/dev/urandom of=/noise bs=1M count=4 iflag=fullblock 2> /dev/null");
+    for first in (16..316).step_by(60) {
+        let write = "dd if=/noise of=/dev/vda bs=1M seek=$at oflag=direct 2> /dev/null";
+        guest.shell(&format!("for at in $(seq {first} 4 {}); do {write}; done", first + 59));
+    }
+    let (owner, secondary) = wait_protected(&cluster, "n3");
+
+    // A single request overwrites more than an undo log holds.
+    guest.shell("blkdiscard -o 16777216 /dev/vda");
+    check_guest(&guest, &boot);
+    let events = cluster.run("n3", "events").out;
+    assert!(events.contains("more than 256 MiB were overwritten"), "{events}");
+
+    let (_, secondary_now) = wait_protected(&cluster, "n3");
+    storage.cut_off(&[&secondary_now]).unwrap();
+    cluster.wait_protected_by(&secondary, &cluster.third_node(&owner, &secondary_now));
+    check_guest(&guest, &boot);
+}
