@@ -38,7 +38,12 @@ impl Kind for Image {
             AttributeSpec("id", Text, Usage::Computed, "Its name."),
             AttributeSpec("name", Text, Usage::Identity, "Its name."),
             AttributeSpec("file", Text, Usage::Identity, "A disk image or an ISO on this machine, or an ssh:// URL."),
-            AttributeSpec("pools", TextList, Usage::AtCreation, "Its pools, as NODE:POOL."),
+            AttributeSpec(
+                "pools",
+                TextList,
+                Usage::AtCreation,
+                "Its pools, as NODE:POOL or as the name of a shared pool.",
+            ),
             AttributeSpec("notes", Text, Usage::AtCreation, "Free text."),
             AttributeSpec("size_bytes", Number, Usage::Computed, "The size of its disk."),
         ]

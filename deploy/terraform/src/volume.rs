@@ -50,7 +50,7 @@ impl Kind for Volume {
                 "pools",
                 TextList,
                 Usage::Optional,
-                "The pools in which it is created, as NODE:POOL. A later change has no effect.",
+                "The pools in which it is created, as NODE:POOL or as the name of a shared pool. A later change has no effect.",
             ),
             AttributeSpec("serial", Text, Usage::Computed, "The guest finds it as /dev/disk/by-id/virtio-SERIAL."),
         ]

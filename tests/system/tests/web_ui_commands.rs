@@ -112,6 +112,24 @@ fn normalized(request: &str, body: &Value) -> Value {
     json!({ "route": route, "fields": fields })
 }
 
+/// True if a body has the fields that the API requires for its request.
+fn is_complete(request: &str, body: &Value) -> bool {
+    let document = pollux_http::openapi_document();
+    let (method, path) = request.split('?').next().unwrap().split_once(' ').unwrap();
+    let fits = |template: &str| {
+        let mut parts = template.split('/').zip(path.split('/'));
+        template.split('/').count() == path.split('/').count()
+            && parts.all(|(expected, part)| expected == part || expected.starts_with('{'))
+    };
+    let routes = document["paths"].as_object().unwrap().iter().filter(|(template, _)| fits(template));
+    let schemas = routes.filter_map(|(_, route)| {
+        let reference = &route[method.to_lowercase()]["requestBody"]["content"]["application/json"]["schema"]["$ref"];
+        document.pointer(reference.as_str()?.trim_start_matches('#'))
+    });
+    let mut required = schemas.filter_map(|schema| schema["required"].as_array()).flatten();
+    required.all(|field| body.get(field.as_str().unwrap()).is_some())
+}
+
 /// Runs the command of a submission, and describes how it differs from the dialog.
 fn compare(cluster: &TestCluster, proxy: &RecordingProxy, dir: &Path, submission: &Submission) -> Result<(), String> {
     let Submission { command, .. } = submission;
@@ -130,7 +148,8 @@ fn compare(cluster: &TestCluster, proxy: &RecordingProxy, dir: &Path, submission
         _ if submission.is_contradictory => true,
         _ if only_parses => output.code == Some(exit::OK),
         (Some(expected), Some((request, body))) => {
-            is_same("", &normalized(expected, &submission.body), &normalized(request, body))
+            is_complete(expected, &submission.body)
+                && is_same("", &normalized(expected, &submission.body), &normalized(request, body))
         }
         (Some(_), None) => false,
         (None, _) => true,
@@ -177,6 +196,7 @@ fn populate(cluster: &TestCluster, dir: &Path) {
     // The files that commands name in place of the secrets that the test types.
     fs::write(dir.join("recovery-key.txt"), "other").unwrap();
     fs::write(dir.join("credentials.txt"), "").unwrap();
+    fs::write(dir.join("pollux.keyring"), "[client.pollux]\nkey = other\n").unwrap();
 }
 
 #[test]
@@ -222,4 +242,10 @@ fn a_request_with_another_value_is_a_difference() {
     assert!(is_same("", &json!({ "to": "n2" }), &json!({ "to": "n2", "force": false, "pools": [] })));
     assert!(!is_same("", &json!({ "to": "n2" }), &json!({ "to": "n2", "force": true })));
     assert!(!is_same("", &json!({ "limits": { "iops": 1 } }), &json!({ "limits": { "iops": 2 } })));
+}
+
+#[test]
+fn a_request_without_a_required_field_is_incomplete() {
+    assert!(is_complete("POST /v1/volumes", &json!({ "name": "data", "size_bytes": 512 })));
+    assert!(!is_complete("POST /v1/volumes", &json!({ "name": "data" })));
 }

@@ -22,7 +22,7 @@ options:
     description: A disk image or an ISO on the machine that runs the task, or an C(ssh://) URL.
     type: "str"
   pools:
-    description: The pools in which it is created, as C(NODE:POOL). By default the cluster chooses.
+    description: The pools in which it is created, as C(NODE:POOL) or a shared pool's name. By default the cluster chooses.
     type: "list"
     elements: "str"
   notes:

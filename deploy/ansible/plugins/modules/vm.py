@@ -65,7 +65,7 @@ options:
     description: The host of a new VM.
     type: "str"
   pools:
-    description: The pools in which it is created, as C(NODE:POOL). By default the cluster chooses.
+    description: The pools in which it is created, as C(NODE:POOL) or a shared pool's name. By default the cluster chooses.
     type: "list"
     elements: "str"
   ssh_keys:

@@ -22,7 +22,7 @@ options:
     description: Its size, such as C(100G). It can only grow. Required with C(state=present).
     type: "str"
   pools:
-    description: The pools in which it is created, as C(NODE:POOL). By default the cluster chooses.
+    description: The pools in which it is created, as C(NODE:POOL) or a shared pool's name. By default the cluster chooses.
     type: "list"
     elements: "str"
 """

@@ -87,7 +87,7 @@ macro_rules! verbs {
                 Operator Write POST "/v1/vms/{name}/place" place_vm(name): SetVmAffinity -> VmView, "Set the affinity rules of a VM";
             }
 
-            "Pools and volumes. A pool, and a replica in it, is called `NODE:POOL`."
+            "Pools and volumes. A pool, and a replica in it, is called `NODE:POOL`; a shared pool has only its name."
             Storage: storage_verbs {
                 Viewer Read GET "/v1/pools" pools() -> Vec<PoolView>, "All pools";
                 Admin Create POST "/v1/pools" add_pool(): AddPool -> PoolView, "Add a directory, a device, a Ceph pool or an NFS directory as a pool";

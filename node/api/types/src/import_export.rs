@@ -38,6 +38,7 @@ pub struct ImportVolume {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<String>,
     /// One replica in each of these pools (`NODE:POOL`), at most three; if empty, as for a new volume.
+    #[serde(default)]
     pub pools: Vec<String>,
     /// Size of the volume in bytes; by default the size of the disk in the image.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -185,6 +185,7 @@ pub struct CreateVolume {
     pub size_bytes: u64,
     /// One replica in each of these pools (`NODE:POOL`), at most three; if empty, in those with the most room on two
     /// nodes.
+    #[serde(default)]
     pub pools: Vec<String>,
     /// The site whose files define it.
     #[serde(default, skip_serializing_if = "String::is_empty")]

@@ -44,7 +44,7 @@ pub(crate) async fn check_pools(client: &ApiClient, named: &[String]) -> Result<
     let is_missing = |name: &&String| pools.iter().all(|pool| pool.place != **name);
     let Some(missing) = named.iter().find(is_missing) else { return Ok(()) };
     let error = ApiError::new(ErrorCode::PoolNotFound, format!("there is no pool {missing}"));
-    Err(error.pool(missing).hint("give it as NODE:POOL; see `pollux pool list`"))
+    Err(error.pool(missing).hint("give it as NODE:POOL, or a shared one by its name; see `pollux pool list`"))
 }
 
 /// The request for a new VM, without the volumes that are not available yet.

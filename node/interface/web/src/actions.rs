@@ -10,6 +10,7 @@ pub(crate) mod new_vm;
 mod pool_fields;
 pub(crate) mod recycle_bin;
 pub(crate) mod repositories;
+pub(crate) mod shared_pools;
 pub(crate) mod snapshots;
 pub(crate) mod storage;
 pub(crate) mod users;

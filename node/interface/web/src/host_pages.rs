@@ -64,6 +64,7 @@ pub(crate) fn search_text(node: &NodeView) -> String {
 }
 
 pub(crate) fn table(overview: &ClusterOverview, nodes: &[&NodeView]) -> Markup {
+    let has_shared_pool = overview.pools.iter().any(|pool| pool.is_shared);
     let row = |node: &NodeView| {
         let usage = overview.usage.nodes.get(&node.name);
         let free: Option<u64> = pools_of(overview, node).map(|pool| pool.free_bytes).sum();
@@ -85,7 +86,7 @@ pub(crate) fn table(overview: &ClusterOverview, nodes: &[&NodeView]) -> Markup {
             html! { (mib(allocated_mib(overview, node))) },
             html! {
                 @if pools_of(overview, node).next().is_none() {
-                    "no pool"
+                    @if has_shared_pool && !node.witness { "shared only" } @else { "no pool" }
                 } @else if let Some(free) = free {
                     (bytes(free)) " free"
                 }
@@ -124,7 +125,8 @@ pub(crate) fn page(ctx: PageRenderContext<'_>, node: &NodeView) -> Markup {
         @if !node.witness {
             (usage_charts::charts(&format!("/v1/nodes/{}/history", node.name)))
             (section("vms", "Virtual machines", &html! {}, &crate::vm_table::table(ctx, &vms, "No VMs on this host.")))
-            @let pools = crate::storage_page::pools(pools_of(&ctx, node), "None: this host stores no VM disks.");
+            @let shared = ctx.pools.iter().filter(|pool| pool.is_shared);
+            @let pools = crate::storage_page::pools(pools_of(&ctx, node).chain(shared), "None: this host stores no VM disks.");
             (section("pools", "Pools", &actions::host::add_pool(&[node]).button(ctx), &pools))
         }
         (section("about", "About", &html! {}, &about))

@@ -24,7 +24,8 @@ pub(crate) fn page(ctx: PageRenderContext<'_>) -> Markup {
         (volume_table(ctx, shown)) (pager)
     };
 
-    let mut pool_actions = vec![actions::host::add_pool(&hosts)];
+    let mut pool_actions =
+        vec![actions::shared_pools::add_ceph(), actions::shared_pools::add_nfs(), actions::host::add_pool(&hosts)];
     let mut image_actions = Vec::new();
     let mut volume_actions = Vec::new();
     if !ctx.pools.is_empty() {
@@ -55,7 +56,12 @@ pub(crate) fn pools<'a>(pools: impl Iterator<Item = &'a PoolView>, none: &str) -
             PoolState::Unknown => badge(StatusSeverity::Warning, "unknown"),
         };
         let cells = [
-            html! { (pool.place) @if pool.is_default { " " span.tag { "default" } } small { (pool.path) } },
+            html! {
+                (pool.place)
+                @if pool.is_shared { " " span.tag { "shared" } }
+                @if pool.is_default { " " span.tag { "default" } }
+                small { (pool.path) }
+            },
             html! { (state) @if let Some(why) = &pool.why { small { (prose(why)) } } },
             html! {
                 @if let Some((size, free)) = pool.size_bytes.zip(pool.free_bytes) {

@@ -12,6 +12,7 @@ use pollux_state::{
     ClusterState,
     frozen_reason_texts::NEARLY_FULL,
     id::{NodeId, PoolId, ReplicaId, VmId},
+    shared_pool::SharedStorage,
     volume::{Pool, Volume},
 };
 
@@ -98,7 +99,11 @@ fn pool_problem(state: &ClusterState, spaces: &SpaceByPool, pool: &Pool, short: 
         None => "add a pool with more space (`pollux pool add --help`) and migrate a volume there".to_owned(),
     };
     let then = if space.is_full() { ". Everything then resumes automatically" } else { "" };
-    let enlarge = if pool.is_shared() { "add OSDs or raise its quota" } else { "enlarge its file system" };
+    let enlarge = match pool.storage.as_deref() {
+        Some(SharedStorage::Ceph(_)) => "add OSDs or raise its quota",
+        Some(SharedStorage::Nfs(_)) => "free or add space on its server",
+        None => "enlarge its file system",
+    };
     let hint = format!("{delete}{enlarge}, or {migrate}{then}");
 
     let code = if space.is_full() { ProblemCode::PoolFull } else { ProblemCode::PoolSpaceLow };

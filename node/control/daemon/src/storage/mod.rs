@@ -299,7 +299,7 @@ pub(crate) fn find_pool<'a>(state: &'a ClusterState, place: &str) -> Result<&'a 
         return Ok(shared);
     }
     let Some((node, name)) = place.split_once(':') else {
-        let hint = "write it as NODE:POOL; see `pollux pool list`";
+        let hint = "write it as NODE:POOL, or a shared one by its name; see `pollux pool list`";
         return Err(ApiError::invalid(format!("{place} is not the name of a pool")).hint(hint));
     };
     let node = find_node(state, node)?.id;

@@ -15,7 +15,7 @@ pub(crate) fn blocker(overview: &ClusterOverview, vm: &VmView) -> Option<String>
     let is_disk = |name: &String| vm.disks.iter().any(|disk| disk.volume == *name);
     let name = &volumes.find(|volume| is_disk(&volume.name) && volume.replicas.iter().all(cannot_snapshot))?.name;
     Some(format!(
-        "Snapshots need a pool on XFS or btrfs, and volume {name} has no replica in one. Move one there, or \
+        "Snapshots need a local pool on XFS or btrfs, and volume {name} has no replica in one. Move one there, or \
          back the VM up or clone it instead."
     ))
 }
