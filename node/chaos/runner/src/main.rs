@@ -5,7 +5,10 @@
 use std::{env, io::Write as _, path::PathBuf, process::ExitCode, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use clap::{Parser, builder::RangedU64ValueParser};
+use clap::{
+    Parser,
+    builder::{PossibleValuesParser, RangedU64ValueParser, TypedValueParser},
+};
 use pollux_chaos::{
     judge::{
         record::OutageLimits,
@@ -26,7 +29,7 @@ use pollux_chaos::{
     },
     signals::{INTERRUPTED, run_gracefully},
 };
-use pollux_lab::NODES_MAX;
+use pollux_lab::{LabStorageKind, NODES_MAX};
 use rand::{SeedableRng as _, rngs::StdRng};
 use tokio::runtime::Runtime;
 
@@ -74,12 +77,20 @@ struct ChaosSoakCliArgs {
     /// Runs the lab and the hardware failures of `pollux chaos run --lab --self-healing`, without the operator.
     #[arg(long, conflicts_with_all = ["from", "nodes", "vms"])]
     self_healing: bool,
+    /// Keeps the volumes on Ceph with three OSDs, or on NFS, and adds failures of those servers and of the paths to them.
+    #[arg(long, value_name = "ceph|nfs", conflicts_with = "self_healing", value_parser = storage_kind())]
+    shared: Option<LabStorageKind>,
     /// Stops at the first rule violation.
     #[arg(long)]
     stop: bool,
     /// Also prints every operator command and its outcome.
     #[arg(long, short)]
     verbose: bool,
+}
+
+fn storage_kind() -> impl TypedValueParser<Value = LabStorageKind> {
+    let kind = |name: String| if name == "ceph" { LabStorageKind::Ceph { osds: 3 } } else { LabStorageKind::Nfs };
+    PossibleValuesParser::new(["ceph", "nfs"]).map(kind)
 }
 
 fn main() -> ExitCode {
@@ -119,7 +130,7 @@ fn schedule(cli: &ChaosSoakCliArgs, config: &TestbedConfig) -> FaultSchedule {
         return FaultSchedule::FaultScript(Box::new(script));
     }
     let rounds = FaultRoundGenerator::new(StdRng::seed_from_u64(cli.seed), config.nodes, config.vms);
-    FaultSchedule::Random(Box::new(rounds.starting_at(cli.from)))
+    FaultSchedule::Random(Box::new(rounds.with_shared_storage(cli.shared.is_some()).starting_at(cli.from)))
 }
 
 fn plan(cli: &ChaosSoakCliArgs) -> Result<LabChaosRunPlan> {
@@ -142,7 +153,8 @@ fn plan(cli: &ChaosSoakCliArgs) -> Result<LabChaosRunPlan> {
             busy: !cli.self_healing,
             vms,
             hardware,
-            snapshots: true,
+            snapshots: cli.shared.is_none(),
+            shared_storage: cli.shared,
             self_healing: cli.self_healing,
             backups: cli.backups,
         },

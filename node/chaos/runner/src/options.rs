@@ -165,6 +165,7 @@ impl ChaosRunOptions {
             nodes: if self_healing { SITE_NODES } else { NODES },
             self_healing,
             backups: false,
+            shared_storage: None,
             pools_dir: POOLS_DIR.into(),
             busy: false,
             vms: crate::lab::guest_definitions::PROTECTED_GUESTS,

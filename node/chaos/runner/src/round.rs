@@ -241,7 +241,8 @@ fn check_guests(testbed: &RunningLabTestbed) -> Vec<String> {
 fn verify_volumes(testbed: &RunningLabTestbed, inventory: &ClusterInventory, recorded: &mut FaultRoundRecord) {
     let is_ours =
         |name: &&str| *name == EXTRA_VOLUME || testbed.guests.iter().any(|guest| name.starts_with(guest.name));
-    let volumes: Vec<&str> = inventory.volumes.iter().map(|volume| volume.name.as_str()).filter(is_ours).collect();
+    let mirrored = inventory.volumes.iter().filter(|volume| volume.replicas.len() > 1);
+    let volumes: Vec<&str> = mirrored.map(|volume| volume.name.as_str()).filter(is_ours).collect();
     for batch in volumes.chunks(VERIFY_CONCURRENCY) {
         for verified in parallel_map(batch.iter().copied(), |volume| verify(testbed, volume)) {
             match verified {

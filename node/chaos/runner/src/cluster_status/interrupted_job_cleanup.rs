@@ -6,8 +6,8 @@ use pollux_api::SnapshotView;
 
 use crate::{
     cluster_status::{
-        cli_json::Vm,
-        inventory::{ClusterInventory, POOLS, to_args},
+        cli_json::{Vm, Volume},
+        inventory::{ClusterInventory, POOLS, SHARED_POOL, to_args},
     },
     lab::guest_definitions::LabVmDefinition,
 };
@@ -63,6 +63,9 @@ impl ClusterInventory {
     fn replica_cleanup(&self, guest: &LabVmDefinition, vm: &Vm) -> Option<Vec<String>> {
         let volume = self.volume(guest).filter(|volume| volume.moving.is_none())?;
         let home = vm.node.as_deref()?;
+        if self.has_shared_pool() {
+            return return_to_shared_pool(volume);
+        }
 
         // Remove first: the volume may not accept another replica.
         if volume.replicas.len() > REPLICAS_KEPT {
@@ -81,6 +84,15 @@ impl ClusterInventory {
         let place = format!("{lacking}:{}", POOLS[0]);
         Some(to_args(&["volume", "replica", "add", &volume.name, &place]))
     }
+}
+
+/// The next step towards a single replica, in the shared pool.
+fn return_to_shared_pool(volume: &Volume) -> Option<Vec<String>> {
+    let local = volume.replicas.iter().find(|replica| replica.place != SHARED_POOL)?;
+    if volume.replicas.iter().any(|replica| replica.place == SHARED_POOL) {
+        return Some(to_args(&["volume", "replica", "remove", &volume.name, &local.place]));
+    }
+    Some(to_args(&["volume", "move", &volume.name, "--from", &local.place, "--to", SHARED_POOL]))
 }
 
 /// True if a fault left it unfinished, or it belongs to the hotplugged volume.

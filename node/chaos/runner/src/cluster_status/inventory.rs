@@ -9,6 +9,8 @@ use crate::{
 
 /// The default pool of each node, and a second for storage migrations within a node.
 pub const POOLS: [&str; 2] = ["fast", "spare"];
+/// The pool of a lab with shared storage.
+pub const SHARED_POOL: &str = "shared";
 /// The volume that is attached to one VM or another, and detached.
 pub const EXTRA_VOLUME: &str = "extra";
 
@@ -56,6 +58,12 @@ impl ClusterInventory {
     pub fn volume(&self, guest: &LabVmDefinition) -> Option<&Volume> {
         let name = guest.volume();
         self.volumes.iter().find(|volume| volume.name == name)
+    }
+
+    /// True if the lab has shared storage. At least [`EXTRA_VOLUME`] is then always there.
+    #[must_use]
+    pub fn has_shared_pool(&self) -> bool {
+        self.volumes.iter().flat_map(|volume| &volume.replicas).any(|replica| replica.place == SHARED_POOL)
     }
 
     /// The nodes, as reported by the first.

@@ -68,6 +68,7 @@ impl ChaosFaultInjector for FaultInjectionApiClient<'_> {
             | Fault::Unplug { .. }
             | Fault::UplinkBlip { .. }
             | Fault::PoolBroken { .. }
+            | Fault::Storage { .. }
             | Fault::PoolLost { .. }
             | Fault::Rack { .. }
             | Fault::Ups { .. }
@@ -107,6 +108,7 @@ impl FaultInjectionApiClient<'_> {
             | Fault::Unplug { .. }
             | Fault::UplinkBlip { .. }
             | Fault::PoolBroken { .. }
+            | Fault::Storage { .. }
             | Fault::PoolLost { .. }
             | Fault::Rack { .. }
             | Fault::Ups { .. }
@@ -146,6 +148,7 @@ fn to_request(fault: &Fault, vms: &[Vm]) -> Option<InjectFault> {
         | Fault::Unplug { .. }
         | Fault::UplinkBlip { .. }
         | Fault::PoolBroken { .. }
+        | Fault::Storage { .. }
         | Fault::PoolLost { .. }
         | Fault::Rack { .. }
         | Fault::Ups { .. }

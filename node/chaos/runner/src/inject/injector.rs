@@ -1,13 +1,13 @@
 //! The fault injector trait, and its implementation for labs.
 
-use std::{fs, io, time::Duration};
+use std::{fs, io, sync::PoisonError, time::Duration};
 
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
 use pollux_api::{ApiError, ProblemCode};
-use pollux_lab::{LabDaemonState, LabError, LabPort};
+use pollux_lab::{LabDaemonState, LabError, LabPort, LabStorage};
 use pollux_state::chaos::FaultKind;
 use pollux_wire::rpc_error_codes::error_chain;
 
@@ -19,7 +19,7 @@ use crate::{
         pool_defects::NodePools,
     },
     observe::qemu_processes,
-    scenario::fault::Fault,
+    scenario::{fault::Fault, storage_fault::StorageDefect},
     scoped_threads::parallel_map,
 };
 
@@ -42,6 +42,8 @@ pub enum FaultInjectionError {
     NoRelay,
     #[error("it did not start within {} s", .0.as_secs())]
     Timeout(Duration),
+    #[error("the lab has no shared storage")]
+    NoSharedStorage,
     #[error("its daemon is still running")]
     NoEffect,
     #[error("the daemon of {0} did not pause")]
@@ -113,6 +115,7 @@ impl ChaosFaultInjector for LabInjector<'_> {
             Fault::PoolBroken { node: number, defect, .. } => {
                 self.pools_of(&node(number))?.inflict(defect).map_err(FaultInjectionError::Pools)
             }
+            Fault::Storage { node, defect, .. } => self.set_storage_defect(defect, node, true),
             Fault::PoolLost { node: number } => Ok(self.testbed.disks.wipe(&node(number))?),
             Fault::Pause { node: number, with_guests, .. } => {
                 lab.pause(&node(number), with_guests)?;
@@ -149,6 +152,7 @@ impl ChaosFaultInjector for LabInjector<'_> {
             Fault::PoolBroken { node: number, defect, .. } => {
                 return self.pools_of(&node(number))?.repair(defect).map_err(FaultInjectionError::Pools);
             }
+            Fault::Storage { node, defect, .. } => return self.set_storage_defect(defect, node, false),
             Fault::KillVm { .. } | Fault::Internal { .. } | Fault::PoolLost { .. } | Fault::Dead { .. } => Ok(()),
             Fault::Restart { node: number } => lab.restart(&node(number)),
             Fault::Crash { node: number } => {
@@ -165,6 +169,22 @@ impl ChaosFaultInjector for LabInjector<'_> {
 }
 
 impl LabInjector<'_> {
+    fn set_storage_defect(&self, defect: StorageDefect, number: u8, is_on: bool) -> Result<(), FaultInjectionError> {
+        let storage = self.testbed.storage.as_ref().ok_or(FaultInjectionError::NoSharedStorage)?;
+        let mut storage = storage.lock().unwrap_or_else(PoisonError::into_inner);
+        match (defect, &mut *storage) {
+            (StorageDefect::Down, storage) => storage.set_down(is_on)?,
+            (StorageDefect::PathCut, storage) if is_on => storage.cut_off(&[&node(number)])?,
+            (StorageDefect::PathCut, storage) => storage.cut_off(&[])?,
+            (StorageDefect::Impaired, LabStorage::Nfs(nfs)) => nfs.set_hung(is_on),
+            (StorageDefect::Impaired, LabStorage::Ceph(ceph)) => {
+                let osd = usize::from(number) % ceph.osd_count();
+                if is_on { ceph.kill_osd(osd) } else { ceph.start_osd(osd) }?;
+            }
+        }
+        Ok(())
+    }
+
     fn pools_of(&self, name: &str) -> Result<NodePools<'_>, FaultInjectionError> {
         let status = self.testbed.lab.status()?.nodes.into_iter().find(|node| node.name == name);
         let Some(LabDaemonState::Running { pid }) = status.map(|node| node.daemon) else {

@@ -2,19 +2,20 @@
 
 use std::{
     path::PathBuf,
-    process::Command,
+    process::{self, Command},
+    sync::Mutex,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use pollux_lab::{LabDaemonState, formation_timeout};
+use pollux_lab::{Lab, LabDaemonState, LabStorage, LabStorageKind, formation_timeout};
 
 use crate::{
     cancellation_flag::ChaosRunCancellationFlag,
     child_process::run_checked,
     cluster_status::{
         cli_json::Vm,
-        inventory::{EXTRA_VOLUME, POOLS, to_args},
+        inventory::{EXTRA_VOLUME, POOLS, SHARED_POOL, to_args},
     },
     inject::cli_outcome::{self, CliRunOutcome},
     lab::{
@@ -63,6 +64,8 @@ pub struct TestbedConfig {
     pub self_healing: bool,
     /// Its guests are backed up every minute, and each backup is restored and checked in the end.
     pub backups: bool,
+    /// Its volumes are in a shared pool of this kind.
+    pub shared_storage: Option<LabStorageKind>,
     /// The hardware of each guest. Empty: all are plain.
     pub hardware: Vec<Hardware>,
 }
@@ -94,6 +97,7 @@ pub struct RunningLabTestbed {
     pub(crate) journal: ChaosRunTextLog,
     /// Ends every wait in this lab.
     pub(crate) interrupt: ChaosRunCancellationFlag,
+    pub(crate) storage: Option<Mutex<LabStorage>>,
     /// The lab. Dropped before the disks, which its daemons use.
     pub lab: TempLab,
     pub(crate) disks: LabPoolDirectories,
@@ -107,7 +111,9 @@ impl RunningLabTestbed {
     pub fn set_up(config: &TestbedConfig, started: Instant, interrupt: &ChaosRunCancellationFlag) -> Result<Self> {
         let guests = guests(config.vms);
         let disks = LabPoolDirectories::create(&config.pools_dir, config.nodes, config.snapshots, config.self_healing)?;
-        let lab = TempLab::up(&config.program, config.nodes, 1 + u8::from(config.self_healing))?;
+        // The servers' disks are in the lab's directory, for which the default, a tmpfs, may be too small.
+        let dir = config.shared_storage.map(|_| config.pools_dir.join(format!("pollux-chaos-lab.{}", process::id())));
+        let lab = TempLab::create(&config.program, config.nodes, 1 + u8::from(config.self_healing), dir, Lab::up)?;
         let fdb = FdbMonitor::start(&lab.switch_namespace()).context("cannot start `bridge`; install iproute2")?;
         let hosts: Result<Vec<_>, _> = (1..=config.nodes).map(|number| lab.host(&node(number))).collect();
         let nodes = LabNodes::new(hosts?, guests, interrupt);
@@ -125,6 +131,7 @@ impl RunningLabTestbed {
             healthy_jobs: HealthyJobs { snapshots: config.snapshots, others: config.busy },
             journal: ChaosRunTextLog::new(started),
             interrupt: interrupt.clone(),
+            storage: None,
             lab,
             disks,
         };
@@ -136,7 +143,12 @@ impl RunningLabTestbed {
         if config.self_healing {
             testbed.set_up_site()?;
         }
-        testbed.run_checked(0, &create_volume(EXTRA_VOLUME, EXTRA_SIZE, &[1, 2, 3]))?;
+        if let Some(kind) = config.shared_storage {
+            let storage = LabStorage::start(&testbed.lab, kind)?;
+            testbed.run_checked(0, &storage.add_command(SHARED_POOL))?;
+            testbed.storage = Some(Mutex::new(storage));
+        }
+        testbed.create_volume(EXTRA_VOLUME, EXTRA_SIZE, &[1, 2, 3])?;
         testbed.start_guests(config, started)?;
         Ok(testbed)
     }
@@ -207,7 +219,7 @@ impl RunningLabTestbed {
             volumes.push((format!("{name}-more"), EXTRA_SIZE, &[1, 2, 3]));
         }
         for (volume, size, nodes) in volumes {
-            self.run_checked(0, &create_volume(&volume, size, nodes))?;
+            self.create_volume(&volume, size, nodes)?;
             create.extend(to_args(&["--volume", &volume]));
         }
 
@@ -226,7 +238,7 @@ impl RunningLabTestbed {
         let image = dir.path().join("boot.img");
         run_checked(Command::new(config.guest.with_file_name("esp")).arg(&image).args(["--append", append]))?;
         let import = to_args(&["volume", "import", volume, "--format", "raw", "--from", &image.to_string_lossy()]);
-        self.run_checked(0, &with_pools(import, &[1, 2, 3]))
+        self.run_checked(0, &self.with_pools(import, &[1, 2, 3]))
     }
 
     fn start_guest(&self, config: &TestbedConfig, number: usize, started: Instant) -> Result<GuestProbeSet> {
@@ -279,15 +291,16 @@ impl RunningLabTestbed {
         drop(disks);
         down
     }
-}
 
-fn create_volume(name: &str, size: &str, nodes: &[u8]) -> Vec<String> {
-    with_pools(to_args(&["volume", "create", name, "--size", size]), nodes)
-}
-
-fn with_pools(mut create: Vec<String>, nodes: &[u8]) -> Vec<String> {
-    for number in nodes {
-        create.extend(["--pool".to_owned(), format!("{}:{}", node(*number), POOLS[0])]);
+    fn create_volume(&self, name: &str, size: &str, nodes: &[u8]) -> Result<()> {
+        self.run_checked(0, &self.with_pools(to_args(&["volume", "create", name, "--size", size]), nodes))
     }
-    create
+
+    /// Adds the shared pool to a command, or else the pools of these nodes.
+    fn with_pools(&self, mut create: Vec<String>, nodes: &[u8]) -> Vec<String> {
+        let local = nodes.iter().map(|number| format!("{}:{}", node(*number), POOLS[0]));
+        let pools = if self.storage.is_some() { vec![SHARED_POOL.to_owned()] } else { local.collect() };
+        create.extend(pools.into_iter().flat_map(|pool| ["--pool".to_owned(), pool]));
+        create
+    }
 }

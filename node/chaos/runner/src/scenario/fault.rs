@@ -7,7 +7,10 @@ use pollux_state::chaos::FaultKind;
 
 use crate::{
     lab::guest_definitions::{GUESTS, node},
-    scenario::site_fault::{PoolDefect, SiteFault},
+    scenario::{
+        site_fault::{PoolDefect, SiteFault},
+        storage_fault::StorageDefect,
+    },
 };
 
 /// Duration of [`Fault::UplinkBlip`]. Pulling and plugging the cable add to it.
@@ -83,6 +86,13 @@ pub enum Fault {
         defect: PoolDefect,
         duration: Duration,
     },
+    /// The shared storage fails for a while.
+    Storage {
+        /// The number of the host that loses its path, or of the OSD, from 1.
+        node: u8,
+        defect: StorageDefect,
+        duration: Duration,
+    },
     /// The data of a host's pools is destroyed.
     PoolLost {
         /// The host's number, from 1.
@@ -132,7 +142,9 @@ impl Fault {
             Self::Restart { .. } => FaultKind::Restart,
             Self::Crash { .. } => FaultKind::Crash,
             Self::Unplug { .. } | Self::UplinkBlip { .. } => SiteFault::Link.nearest_kind(),
-            Self::PoolLost { .. } | Self::PoolBroken { .. } => SiteFault::PoolLost.nearest_kind(),
+            Self::PoolLost { .. } | Self::PoolBroken { .. } | Self::Storage { .. } => {
+                SiteFault::PoolLost.nearest_kind()
+            }
             Self::Rack { .. } | Self::Dead { .. } | Self::Ups { .. } => SiteFault::Dead.nearest_kind(),
         }
     }
@@ -149,6 +161,7 @@ impl Fault {
             Self::Unplug { .. } => SiteFault::Link.name(),
             Self::UplinkBlip { .. } => SiteFault::UplinkBlip.name(),
             Self::PoolBroken { defect, .. } => SiteFault::PoolBroken(defect).name(),
+            Self::Storage { defect, .. } => defect.name(),
             Self::PoolLost { .. } => SiteFault::PoolLost.name(),
             Self::Rack { .. } => SiteFault::Rack.name(),
             Self::Dead { .. } => SiteFault::Dead.name(),
@@ -174,6 +187,7 @@ impl Fault {
             | Self::Rack { duration, .. }
             | Self::Ups { duration, .. }
             | Self::PoolBroken { duration, .. }
+            | Self::Storage { duration, .. }
             | Self::Internal { duration, .. } => *duration,
             Self::UplinkBlip { .. } => BLIP_DURATION,
             Self::KillVm { .. }
@@ -213,6 +227,7 @@ impl Fault {
             Self::Unplug { port, duration, .. } => Self::Unplug { node: number, port, duration },
             Self::UplinkBlip { .. } => Self::UplinkBlip { node: number },
             Self::PoolBroken { defect, duration, .. } => Self::PoolBroken { node: number, defect, duration },
+            Self::Storage { defect, duration, .. } => Self::Storage { node: number, defect, duration },
             Self::PoolLost { .. } => Self::PoolLost { node: number },
             Self::Dead { .. } => Self::Dead { node: number },
             Self::Ups { duration, .. } => Self::Ups { first: number, duration },
@@ -230,10 +245,12 @@ impl Fault {
             Self::Kill { node: of, duration }
             | Self::Pause { node: of, duration, .. }
             | Self::PoolBroken { node: of, duration, .. }
+            | Self::Storage { node: of, defect: StorageDefect::PathCut, duration }
             | Self::Ups { first: of, duration }
             | Self::Internal { node: of, duration, .. } => {
                 format!("{kind} {} {}s", node(*of), duration.as_secs())
             }
+            Self::Storage { duration, .. } => format!("{kind} {}s", duration.as_secs()),
             Self::Cut { cable, duration } => format!("{kind} {cable} {}s", duration.as_secs()),
             Self::KillVm { guest, copy: false } => format!("{kind} {}", GUESTS[*guest].name),
             Self::KillVm { guest, copy: true } => format!("{kind} second:{}", GUESTS[*guest].name),
@@ -271,6 +288,7 @@ impl Fault {
             | Self::PoolBroken { node, .. }
             | Self::PoolLost { node }
             | Self::Dead { node }
+            | Self::Storage { node, defect: StorageDefect::PathCut, .. }
             | Self::Internal { node, .. } => is_named(node),
             Self::Rack { nodes, .. } => nodes.into_iter().any(is_named),
             Self::Cut { cable, .. } => match cable {
@@ -278,7 +296,7 @@ impl Fault {
                 LabLinkSelector::Between(one, other) => is_named(one) || is_named(other),
                 LabLinkSelector::OneWay { from, to } => is_named(from) || is_named(to),
             },
-            Self::Ups { .. } => true,
+            Self::Ups { .. } | Self::Storage { .. } => true,
             Self::KillVm { .. } => false,
         }
     }

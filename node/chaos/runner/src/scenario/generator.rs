@@ -12,6 +12,7 @@ use crate::{
     scenario::{
         fault::Fault,
         operator_job::{ChaosOperatorJobKind, ChaosScenarioOperatorJob},
+        storage_fault::StorageDefect,
     },
 };
 
@@ -25,6 +26,8 @@ const DEAD_S_MAX: u64 = 20;
 const INTERNAL_FAULTS: [FaultKind; 6] =
     [FaultKind::Slow, FaultKind::Lose, FaultKind::Full, FaultKind::IoError, FaultKind::IoSlow, FaultKind::Clock];
 const INTERNAL_S_MAX: u64 = 20;
+/// Longest failure of shared storage, in seconds: longer than it takes to move a gateway, and to pause a guest.
+const STORAGE_S_MAX: u64 = 40;
 /// The operator's jobs begin within so many milliseconds, and so does the fault: sometimes one is first, sometimes the
 /// other.
 const START_DELAY_MS_MAX: u64 = 3_000;
@@ -51,6 +54,7 @@ pub struct FaultRoundGenerator<R> {
     random: R,
     nodes: u8,
     vms: usize,
+    has_shared_storage: bool,
     rounds: u32,
 }
 
@@ -58,7 +62,13 @@ impl<R: Rng> FaultRoundGenerator<R> {
     /// For a lab of so many nodes, at least two, with the first `vms` of all guests.
     #[must_use]
     pub fn new(random: R, nodes: u8, vms: usize) -> Self {
-        Self { random, nodes, vms, rounds: 0 }
+        Self { random, nodes, vms, has_shared_storage: false, rounds: 0 }
+    }
+
+    /// With shared storage, a third of the faults are its own.
+    #[must_use]
+    pub fn with_shared_storage(self, has_shared_storage: bool) -> Self {
+        Self { has_shared_storage, ..self }
     }
 
     /// Skips ahead to this round.
@@ -73,6 +83,14 @@ impl<R: Rng> FaultRoundGenerator<R> {
 
     fn fault(&mut self) -> Fault {
         let node = self.random.gen_range(1..=self.nodes);
+        if self.has_shared_storage && self.random.gen_ratio(1, 3) {
+            let defect = StorageDefect::ALL[self.random.gen_range(0..StorageDefect::ALL.len())];
+            return Fault::Storage {
+                node,
+                defect,
+                duration: Duration::from_secs(self.random.gen_range(1..=STORAGE_S_MAX)),
+            };
+        }
         match self.random.gen_range(0..7 + INTERNAL_FAULTS.len()) {
             0 => Fault::Kill { node, duration: self.seconds(DEAD_S_MAX) },
             1 => Fault::Pause { node, with_guests: self.random.gen_bool(0.5), duration: self.seconds(PAUSE_S_MAX) },

@@ -7,5 +7,6 @@ pub mod operator_job;
 pub mod scenario_file;
 pub mod schedule;
 pub mod site_fault;
+pub mod storage_fault;
 pub mod targeting;
 pub mod victims;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::{
     cluster_status::{
         cli_json::Volume,
-        inventory::{ClusterInventory, EXTRA_VOLUME, POOLS, to_args},
+        inventory::{ClusterInventory, EXTRA_VOLUME, POOLS, SHARED_POOL, to_args},
     },
     lab::guest_definitions::{GUESTS, LabGuestProtection},
 };
@@ -127,6 +127,7 @@ impl ChaosScenarioOperatorJob {
 
         match self.kind {
             ChaosOperatorJobKind::Migrate => self.migrate_command(name, home, &nodes).into_iter().collect(),
+            ChaosOperatorJobKind::Snapshot if inventory.has_shared_pool() => Vec::new(),
             ChaosOperatorJobKind::Snapshot => self.snapshot_commands(inventory),
             ChaosOperatorJobKind::Attach => {
                 let attach = to_args(&["volume", "attach", EXTRA_VOLUME, "--vm", name]);
@@ -206,7 +207,7 @@ impl ChaosScenarioOperatorJob {
             volume.replicas.iter().map(|replica| (replica.node.as_str(), replica.place.as_str())).collect();
         let (node, from) = self.choose(0, &places)?;
         let free: Vec<&str> = nodes.iter().copied().filter(|node| !has_replica(volume, node)).collect();
-        let leaves_node = node != home && self.pick(2, 2) == 0;
+        let leaves_node = from == SHARED_POOL || (node != home && self.pick(2, 2) == 0);
         let to = match self.choose(1, &free) {
             Some(other) if leaves_node => format!("{other}:{}", POOLS[0]),
             _ => POOLS.iter().map(|pool| format!("{node}:{pool}")).find(|place| place != from)?,
