@@ -25,16 +25,25 @@ const SETTLE_TIME: Duration = Duration::from_millis(500);
 pub(crate) struct FailoverBenchOptions {
     /// Number of host failures.
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..=1000))]
-    kills: u32,
+    pub(crate) kills: u32,
     /// Swap primary and secondary that many times instead of killing a host.
     #[arg(long)]
-    planned: bool,
+    pub(crate) planned: bool,
 }
 
 /// Runs the benchmark. The caller tears the lab down.
 pub(crate) fn run(testbed: &BenchTestbed, options: &FailoverBenchOptions) -> Result<Vec<OutagePhaseStat>> {
+    let samples = measure(testbed, &LockstepBenchVm::start(testbed)?, options)?;
+    Ok(samples.into_iter().flat_map(|(case, kills)| summarize(case, &kills)).collect())
+}
+
+/// The phases of each failover, by case.
+pub(crate) fn measure(
+    testbed: &BenchTestbed,
+    vm: &LockstepBenchVm<'_>,
+    options: &FailoverBenchOptions,
+) -> Result<BTreeMap<&'static str, Vec<PhaseTimes>>> {
     let lab = &testbed.lab;
-    let vm = LockstepBenchVm::start(testbed)?;
     let boot = testbed.wait_booted()?.boot;
     let (mut owner, mut secondary) = vm.protect_via(&testbed.source)?;
     let mut probe = BlackoutProbeProcess::start(testbed)?;
@@ -74,8 +83,7 @@ pub(crate) fn run(testbed: &BenchTestbed, options: &FailoverBenchOptions) -> Res
         owner = new_owner;
         secondary = new_secondary;
     }
-    drop(probe);
-    Ok(samples.into_iter().flat_map(|(case, kills)| summarize(case, &kills)).collect())
+    Ok(samples)
 }
 
 /// Migrates the VM to its `secondary`.

@@ -23,13 +23,18 @@ pub(crate) struct HaRestartBenchOptions {
 
 /// Runs the benchmark. The caller tears the lab down.
 pub(crate) fn run(testbed: &BenchTestbed, options: &HaRestartBenchOptions) -> Result<Vec<OutagePhaseStat>> {
-    let lab = &testbed.lab;
     let _vm = LockstepBenchVm::start(testbed)?;
+    Ok(summarize("", &measure(testbed, options.kills)?))
+}
+
+/// The phases of each restart of the VM, which runs on the first node.
+pub(crate) fn measure(testbed: &BenchTestbed, kills: u32) -> Result<Vec<PhaseTimes>> {
+    let lab = &testbed.lab;
     testbed.pollux(&["vm", "protect", NAME, "restart"])?;
     let mut owner = testbed.source.name().to_owned();
     let mut boot = testbed.wait_booted()?.boot;
     let mut samples = Vec::new();
-    for kill in 1..=options.kills {
+    for kill in 1..=kills {
         let died = Instant::now();
         lab.kill(&owner)?;
         let new_boot = testbed.wait_booted()?.boot;
@@ -40,7 +45,7 @@ pub(crate) fn run(testbed: &BenchTestbed, options: &HaRestartBenchOptions) -> Re
         let failover = wait_for_failover(testbed, survivor, |last| last.restart, &owner)?;
         let phases = phase_times(&failover, downtime);
         let labels: Vec<String> = phases.iter().map(|(name, ms)| format!("{name} {ms:.0}")).collect();
-        eprintln!("bench: {kill}/{} {owner} dies: {}", options.kills, labels.join("  "));
+        eprintln!("bench: {kill}/{kills} {owner} dies: {}", labels.join("  "));
         samples.push(phases);
 
         lab.start(&owner)?;
@@ -49,7 +54,7 @@ pub(crate) fn run(testbed: &BenchTestbed, options: &HaRestartBenchOptions) -> Re
         boot = new_boot;
         std::thread::sleep(Duration::from_secs(1));
     }
-    Ok(summarize("", &samples))
+    Ok(samples)
 }
 
 /// The end of each phase, in milliseconds since the host died.

@@ -35,6 +35,7 @@ mod qemu_checkpoint_cost;
 mod restart_daemon;
 mod scale;
 mod self_healing;
+mod shared_storage;
 mod snapshot;
 mod spurious_failover;
 mod storage_move;
@@ -92,6 +93,8 @@ enum BenchSubcommand {
     Backup(backup::BackupBenchOptions),
     /// Pauses, saves and resumes the same guest in QEMU alone, with Pollux's devices and with variants.
     Machine(qemu_checkpoint_cost::CheckpointBenchOptions),
+    /// Compares a pool on Ceph or NFS with QEMU's own drivers, with mirrored local pools, and with no disk.
+    Shared(shared_storage::SharedBenchOptions),
     /// Repeatedly kills the host of a lockstep VM, and breaks down the outage.
     Failover(failover::FailoverBenchOptions),
     /// Briefly takes a node from a large lockstep VM, and measures the time from its return until the VM is protected.
@@ -186,6 +189,10 @@ fn measure(bench: BenchSubcommand, workspace: &BenchWorkspace) -> Result<BenchRe
         BenchSubcommand::Guest(options) => {
             let all = guest_speed::run(&testbed()?, &options)?;
             BenchReport::new(&comparison::rows(&all), migration_report::table(&all), guest_speed::verdicts(&all))
+        }
+        BenchSubcommand::Shared(options) => {
+            let all = shared_storage::run(&testbed()?, &options)?;
+            BenchReport::new(&comparison::rows(&all), migration_report::table(&all), shared_storage::verdicts(&all))
         }
         BenchSubcommand::Backup(options) => {
             let all = backup::run(&testbed()?, &options)?;

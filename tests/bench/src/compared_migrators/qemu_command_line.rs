@@ -65,6 +65,8 @@ pub(crate) enum BenchQemuDisk<'a> {
     Nbd(&'a Path),
     /// The socket of a vhost-user-blk server.
     VhostUser(&'a Path),
+    /// The options of one of QEMU's own drivers for shared storage. A write is durable when it completes.
+    Shared(&'a str),
 }
 
 /// The disk's name, for QMP.
@@ -142,6 +144,10 @@ fn add_disk(with: &mut impl FnMut(&str, String), machine: &BenchQemuConfig<'_>) 
         Some(BenchQemuDisk::Nbd(socket)) => {
             with("-blockdev", format!("driver=nbd,node-name={DISK},server.type=unix,server.path={}", socket.display()));
             with("-device", virtio_blk);
+        }
+        Some(BenchQemuDisk::Shared(driver)) => {
+            with("-blockdev", format!("{driver},node-name={DISK},cache.direct=on"));
+            with("-device", virtio_blk + ",write-cache=off");
         }
         Some(BenchQemuDisk::VhostUser(socket)) => {
             with("-chardev", format!("socket,id={DISK},path={}", socket.display()));

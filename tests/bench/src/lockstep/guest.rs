@@ -22,7 +22,11 @@ impl<'a> LockstepBenchVm<'a> {
     /// The same with this much memory.
     pub(crate) fn with_memory(testbed: &'a BenchTestbed, memory_mib: u32) -> Result<Self> {
         vm_with_volume::create_pools(testbed, testbed.nodes())?;
-        let pools = testbed.nodes().map(|node| pool_on(node.name()));
+        Self::in_pools(testbed, memory_mib, &testbed.nodes().map(|node| pool_on(node.name())))
+    }
+
+    /// The same with its volume in these pools, which exist.
+    pub(crate) fn in_pools(testbed: &'a BenchTestbed, memory_mib: u32, pools: &[String]) -> Result<Self> {
         let mut args = vec!["volume", "create", DISK, "--size", "64M"];
         args.extend(pools.iter().flat_map(|pool| ["--pool", pool]));
         testbed.pollux(&args)?;
