@@ -57,7 +57,7 @@ const GROW_TIMEOUT: Duration = Duration::from_secs(5);
 /// failure and restarts the guest. An unfinished flush only costs the next writer a small resync.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay after which a refused disk request is repeated, in milliseconds.
-pub(super) const IO_RETRY_MS: u64 = 1_000;
+const IO_RETRY_MS: u64 = 1_000;
 /// Time without another failure after which a disk no longer counts as failed, in milliseconds: the guest has its
 /// answer, or waits for a volume that reports its own trouble.
 const FAILURE_EXPIRY_MS: u64 = 2_000;
@@ -686,6 +686,28 @@ impl GuestDrives {
     /// QEMU reports that these disks have failed, each with its reason, and the guest waits for them.
     pub(super) fn record_failures(&self, disks: Vec<(usize, &'static str)>) {
         self.state().failed = Some((Instant::now(), disks));
+    }
+
+    /// Waits until it is worth repeating the failed requests. A guest that ran while one hangs would time it out, and see
+    /// an I/O error after all (safety rule 16).
+    pub(super) async fn wait_for_io_retry(&self) {
+        let interval = Duration::from_millis(IO_RETRY_MS);
+        let waiting = async {
+            loop {
+                tokio::time::sleep(interval).await;
+                let volumes = self.open_volumes();
+                if !join_all(volumes.iter().map(VolumeHandle::is_unresponsive)).await.contains(&true) {
+                    return;
+                }
+            }
+        };
+        let mut waiting = std::pin::pin!(waiting);
+        while tokio::time::timeout(2 * interval, &mut waiting).await.is_err() {
+            // The guest still waits for the same disks.
+            if let Some((failed_at, _)) = &mut self.state().failed {
+                *failed_at = Instant::now();
+            }
+        }
     }
 
     /// The traffic of all of them.

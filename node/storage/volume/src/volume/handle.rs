@@ -9,11 +9,13 @@ use std::{
 
 use futures::StreamExt as _;
 use pollux_disk::BlockBackend as _;
+use pollux_disk::{DiskError, DiskOpOutput};
 use pollux_mirror::{
     EpochBoundary, GuestIoId, GuestIoRequest, MirrorGuestIoKind, MirrorHandoverSeal, MirrorInput, MirrorStopReason,
     VolumeChunkSet,
 };
 use pollux_wire::id::{Generation, ReplicaId, VolumeId};
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -85,6 +87,8 @@ pub(super) enum VolumeControlRequest {
     Grow { size: u64, done: oneshot::Sender<()> },
     /// Ask this replica for any answer.
     CheckSession { replica: ReplicaId, answered: oneshot::Sender<()> },
+    /// Read at the place where a request of the guest has failed last.
+    Probe { done: oneshot::Sender<Result<DiskOpOutput, DiskError>> },
     /// Put everything on stable storage.
     Flush { done: oneshot::Sender<bool> },
     /// Nothing is in flight and nothing more will come: put everything on stable storage.
@@ -126,6 +130,12 @@ pub struct VolumeStatus {
 }
 
 impl VolumeStatus {
+    /// True if it has no session with an in-sync replica.
+    #[must_use]
+    pub fn is_unreachable(&self) -> bool {
+        !self.replicas.iter().any(|replica| replica.healthy && replica.reachable)
+    }
+
     /// The error of the most recent request, if it failed.
     #[must_use]
     pub fn current_error(&self) -> Option<String> {
@@ -231,6 +241,22 @@ impl VolumeHandle {
         self.call(|done| VolumeControlRequest::Flush { done }).await.unwrap_or(false)
     }
 
+    /// True if the request that failed last would only wait again: its replicas hang, or cannot be reached. Finding that
+    /// out may take as long as a request.
+    pub async fn is_unresponsive(&self) -> bool {
+        if self.status.borrow().last_error.is_none() {
+            return false;
+        }
+        match self.call(|done| VolumeControlRequest::Probe { done }).await {
+            None | Some(Ok(_)) => false,
+            Some(Err(DiskError::Io { source: Errno::TIMEDOUT, .. })) => true,
+            Some(Err(_)) => {
+                let status = self.status.borrow();
+                status.stop_reason.is_none() && status.is_unreachable()
+            }
+        }
+    }
+
     /// Like [`Volume::finish`], for callers that only have the handle.
     pub async fn finish(&self, within: Duration) -> bool {
         let finished = self.call(|done| VolumeControlRequest::Finish { done });
@@ -252,6 +278,7 @@ impl Volume {
             VolumeControlRequest::Prefer(prefer) => self.apply(MirrorInput::SetReadPreference(prefer)),
             VolumeControlRequest::Grow { size, done } => self.grow(size, done),
             VolumeControlRequest::CheckSession { replica, answered } => self.check_session(replica, answered),
+            VolumeControlRequest::Probe { done } => self.probe_last_failure(done),
             VolumeControlRequest::Flush { done } => self.flush_for_owner(done),
             VolumeControlRequest::HandOver { until, reply } => {
                 self.handing_over = Some((until, reply));

@@ -133,6 +133,8 @@ pub struct Volume {
     /// The error of the last failed request, for display.
     last_error: Option<String>,
     last_request_failed: bool,
+    /// The place of the request with `last_error`, in bytes.
+    last_failed_offset: u64,
 }
 
 /// The receiver of a request's result.
@@ -313,12 +315,22 @@ impl Volume {
                 if let Err(failure) = answer {
                     tracing::warn!(volume = self.name, %failure, "a guest I/O request failed");
                     self.last_error = Some(failure.to_string());
+                    if let Err(DiskError::Io { offset, .. }) = result {
+                        self.last_failed_offset = offset;
+                    }
                 }
                 self.done.push(DiskOpCompletion { tag, result });
             }
             // The caller may have stopped waiting.
             Requester::Owner(reply) => drop(reply.send(result)),
         }
+    }
+
+    fn probe_last_failure(&mut self, done: oneshot::Sender<Result<DiskOpOutput, DiskError>>) {
+        let offset = self.last_failed_offset - self.last_failed_offset % u64::from(pollux_disk::SECTOR_BYTES);
+        let read = DiskOp::Read { offset, bytes: pollux_disk::SECTOR_BYTES };
+        let request = self.register(Requester::Owner(done), read);
+        self.admit(request);
     }
 
     /// Notes a read, write or flush as pending, and returns the request for the mirror.

@@ -293,8 +293,11 @@ impl ReplicaConnections {
     }
 
     fn client(&mut self, replica: ReplicaId) -> Result<&mut Box<dyn ReplicaClient>, ReplicaOpError> {
-        let client = self.all.get_mut(&replica).and_then(|peer| peer.client.as_mut());
-        client.ok_or_else(|| ReplicaOpError::Io("it cannot be reached".to_owned()))
+        let unreachable = |why: Option<&String>| {
+            ReplicaOpError::Io(format!("it cannot be reached{}", why.map(|why| format!(": {why}")).unwrap_or_default()))
+        };
+        let peer = self.all.get_mut(&replica).ok_or_else(|| unreachable(None))?;
+        peer.client.as_mut().ok_or_else(|| unreachable(peer.last_error.as_ref()))
     }
 
     pub(super) fn propose(&self, change: InSyncSetChange) {

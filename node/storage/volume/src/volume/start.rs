@@ -261,6 +261,7 @@ impl Volume {
             relinquished: false,
             last_error: None,
             last_request_failed: false,
+            last_failed_offset: 0,
         };
         (volume, VolumeHandle { generation, control: control_tx, status: status_rx })
     }

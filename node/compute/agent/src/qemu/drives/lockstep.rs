@@ -184,11 +184,10 @@ impl GuestDrives {
 
     /// Waits until one of the volumes has no session with an in-sync replica.
     pub(crate) async fn wait_for_unreachable_volume(&self) {
-        let is_unreachable =
-            |status: &VolumeStatus| !status.replicas.iter().any(|replica| replica.healthy && replica.reachable);
         let statuses = self.all().into_iter().filter_map(|attached| Some(attached.handle?.status()));
-        let mut waits: FuturesUnordered<_> =
-            statuses.map(|mut status| async move { status.wait_for(is_unreachable).await.is_ok() }).collect();
+        let mut waits: FuturesUnordered<_> = statuses
+            .map(|mut status| async move { status.wait_for(VolumeStatus::is_unreachable).await.is_ok() })
+            .collect();
         while let Some(has_become_unreachable) = waits.next().await {
             if has_become_unreachable {
                 return;

@@ -2,30 +2,22 @@
 
 use std::{sync::Arc, time::Duration};
 
+use futures::{FutureExt as _, future::Fuse};
 use pollux_qemu::{QemuMachineEvent, QemuMachineStatus};
-use tokio::{
-    sync::mpsc,
-    time::{Instant, sleep_until},
-};
+use tokio::sync::mpsc;
 
-use super::{
-    super::{clock_drift::GuestClockDrift, drives::IO_RETRY_MS},
-    QemuGuest,
-};
+use super::{super::clock_drift::GuestClockDrift, QemuGuest};
 use crate::hypervisor_traits::GuestEvent;
 
 /// Maximum time for the volumes of a guest whose watchdog has expired to answer. A guest with slower ones may be
 /// waiting for them.
 const DISK_PROBE_TIMEOUT: Duration = Duration::from_millis(1_000);
 
-fn next_io_retry() -> Instant {
-    Instant::now() + Duration::from_millis(IO_RETRY_MS)
-}
-
 impl QemuGuest {
     /// Forwards the events of its machine until that has ended.
     pub(in crate::qemu) async fn forward_events(self: Arc<Self>, events: mpsc::Sender<GuestEvent>) {
-        let mut retry_at: Option<Instant> = None;
+        let next_io_retry = || self.drives.wait_for_io_retry().boxed().fuse();
+        let mut io_retry = Fuse::terminated();
         let mut tpm_has_failed = false;
         loop {
             let machine_event = tokio::select! {
@@ -39,9 +31,10 @@ impl QemuGuest {
                     }
                     continue;
                 }
-                () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {
-                    let issued = self.retry_io().await;
-                    retry_at = if issued { None } else { Some(next_io_retry()) };
+                () = &mut io_retry => {
+                    if !self.retry_io().await {
+                        io_retry = next_io_retry();
+                    }
                     continue;
                 }
             };
@@ -54,7 +47,7 @@ impl QemuGuest {
                         if events.send(GuestEvent::DiskStalled).await.is_err() {
                             return;
                         }
-                        retry_at = Some(next_io_retry());
+                        io_retry = next_io_retry();
                         continue;
                     }
                     Some(failure) => failure,
