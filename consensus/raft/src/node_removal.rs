@@ -129,6 +129,7 @@ impl Consensus {
             | Command::AddPool { .. }
             | Command::AddSharedPool { .. }
             | Command::SetCephLogin { .. }
+            | Command::SetNfsLocation { .. }
             | Command::ReportPoolPath { .. }
             | Command::RemovePool { .. }
             | Command::CreateVolume { .. }

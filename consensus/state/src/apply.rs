@@ -525,6 +525,7 @@ impl LogEntryApplier<'_> {
             }
             Command::AddPool { name, path } => self.add_pool(name, path),
             Command::AddSharedPool { name, storage } => self.add_shared_pool(name, storage),
+            Command::SetNfsLocation { pool, nfs } => self.set_nfs_location(*pool, nfs),
             Command::SetCephLogin { pool, monitors, user, key } => self.set_ceph_login(*pool, monitors, user, *key),
             Command::ReportPoolPath { pool, is_lost } => self.record_pool_path(*pool, *is_lost),
             Command::AdoptPool { pool, path } => self.adopt_pool(*pool, path),

@@ -189,6 +189,8 @@ pub enum Command {
     },
     /// A shared pool gets other monitors, or another user or key, which `proposer` has tested.
     SetCephLogin { pool: PoolId, monitors: String, user: String, key: crate::backup_ids::SecretsId },
+    /// A pool on NFS gets another address, path or user, which `proposer` has tested. It keeps its tag.
+    SetNfsLocation { pool: PoolId, nfs: alloc::boxed::Box<crate::shared_pool::NfsPool> },
     /// `proposer` has lost its path to a shared pool that other hosts reach, or has it again.
     ReportPoolPath { pool: PoolId, is_lost: bool },
     /// A pool's storage is now attached to `proposer`, which has checked it: the previous host is dead or was

@@ -201,6 +201,7 @@ impl Command {
             Self::AddSharedPool { .. }
             | Self::AdoptImage { .. }
             | Self::SetCephLogin { .. }
+            | Self::SetNfsLocation { .. }
             | Self::ReportPoolPath { .. } => SHARED_POOLS_SINCE,
             Self::RewindVolumes { .. } => REWINDS_SINCE,
             Self::RecordAvailability { .. } => AVAILABILITY_SINCE,

@@ -90,7 +90,8 @@ impl SharedStorage {
     }
 
     /// True if both are in the same place, whoever accesses them.
-    pub(crate) fn is_same_place(&self, other: &Self) -> bool {
+    #[must_use]
+    pub fn is_same_place(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Ceph(one), Self::Ceph(other)) => one.monitors == other.monitors && one.url() == other.url(),
             (Self::Nfs(one), Self::Nfs(other)) => one.server == other.server && one.path == other.path,

@@ -1,8 +1,13 @@
 //! The parts of shared pools that only NFS has.
 
-use std::time::{Duration, Instant};
+use std::{
+    fs,
+    path::PathBuf,
+    thread,
+    time::{Duration, Instant},
+};
 
-use pollux_system_tests::{TestCluster, exit, wait_until};
+use pollux_system_tests::{SETTLE, TestCluster, exit, wait_for, wait_until};
 use serde_json::Value;
 
 use crate::{
@@ -61,6 +66,16 @@ fn guest_outlasts_a_server_that_restarts_or_hangs() {
 
     nfs.set_hung(true);
     wait_paused(&cluster);
+    // The guest stays paused while the next request times out.
+    let log = cluster.dir("n1").join("daemon.log");
+    let failures = || fs::read_to_string(&log).unwrap().matches("the guest waits for it").count();
+    wait_until("QEMU to pause it", failures, |count| *count > 0);
+    let paused = Instant::now();
+    while paused.elapsed() < Duration::from_secs(40) {
+        assert!(cluster.run("n2", "cluster status").out.contains("VM web is paused"));
+        assert_eq!(failures(), 1);
+        thread::sleep(Duration::from_secs(1));
+    }
     cluster.add_pools();
     cluster.create_volume("local", "8M", &["n1", "n2"]);
     cluster.wait_in_sync("n3", "local", &["n1", "n2"]);
@@ -104,4 +119,69 @@ fn pool_and_volume_are_added_in_the_web_ui() {
     browser.open("/hosts/n2");
     browser.wait_for_text(&nfs.url());
     assert_eq!(browser.errors(), [""; 0]);
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn guest_continues_after_the_server_gets_another_address() {
+    let (cluster, mut storage) = start(Kind::Nfs);
+    let Storage::Nfs(nfs) = &mut storage else { unreachable!() };
+    let (guest, boot) = boot(&cluster);
+    let set = format!("pool set shared --url {}", nfs.url().replace(".251", ".252"));
+    nfs.run("ip address add 10.77.0.252/32 dev lo").unwrap();
+    cluster.run("n2", &set).assert_refused(exit::CONFLICT, &["still works at"]);
+
+    nfs.run("nft add table ip moved ; add chain ip moved in { type filter hook input priority 0 ; }").unwrap();
+    nfs.run("nft add rule ip moved in ip daddr 10.77.0.251 drop").unwrap();
+    wait_pool_failure(&cluster, "");
+    wait_paused(&cluster);
+    fs::create_dir(nfs.export().join("empty")).unwrap();
+    assert!(cluster.run("n2", &format!("{set}/empty")).err.contains("lacks the pool's marker"));
+    let _ = cluster.run("n2", &set).code(exit::OK);
+
+    wait_for("the old session's lease to expire", OUTAGE_TIMEOUT, || {
+        cluster.vm("n2", "web").trouble.map_or(Ok(()), Err)
+    });
+    check_guest(&guest, &boot);
+    cluster.migrate("n2", "n3");
+    check_guest(&guest, &boot);
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn changes_on_the_server_are_reported() {
+    let (cluster, mut storage) = start(Kind::Nfs);
+    let (guest, boot) = boot(&cluster);
+    let [file] = images(&storage).try_into().unwrap();
+    let Storage::Nfs(nfs) = &mut storage else { unreachable!() };
+    let export = nfs.export();
+    let _ = cluster.run("n2", "vm stop web").code(exit::OK);
+
+    let replace_by_copy = |file: PathBuf| {
+        fs::copy(&file, export.join("copy")).unwrap();
+        fs::rename(export.join("copy"), file).unwrap();
+    };
+    replace_by_copy(export.join(&file));
+    let _ = cluster.run("n2", "vm start web");
+    let status = || cluster.run("n3", "cluster status").out;
+    wait_until("the replica to fail", status, |status| status.contains("was replaced by another file"));
+    replace_by_copy(export.join(&file).with_extension("meta"));
+    nfs.kill_server().unwrap();
+    nfs.start_server().unwrap();
+    wait_for("the replica to be used again", OUTAGE_TIMEOUT, || {
+        Some(status()).filter(|status| status.contains("was replaced")).map_or(Ok(()), Err)
+    });
+    let _ = cluster.run("n2", "vm start web --wait").code(exit::OK);
+    guest.wait_reboot(&boot, SETTLE);
+
+    nfs.kill_server().unwrap();
+    let configuration = fs::read_to_string(nfs.configuration()).unwrap();
+    fs::write(nfs.configuration(), configuration.replace("= RW", "= RO")).unwrap();
+    nfs.start_server().unwrap();
+    wait_pool_failure(&cluster, "read-only");
+}
+
+fn wait_pool_failure(cluster: &TestCluster, reason: &str) {
+    let pool = || cluster.run("n2", "pool list").json::<Value>()[0].clone();
+    wait_until("the pool to fail", pool, |pool| pool["state"] == "failed" && pool["why"].to_string().contains(reason));
 }

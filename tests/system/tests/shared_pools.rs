@@ -59,9 +59,9 @@ fn vm_migrates_and_restarts_without_a_copy(kind: Kind) {
     let _ = cluster.run("n2", "volume detach data").code(exit::OK);
     let _ = cluster.run("n2", "volume delete data --now --yes").code(exit::OK);
     wait_true("the image to be deleted", || images(&storage).is_empty());
-    wait_true("its objects to be deleted", || !objects(&storage).concat().contains("pollux"));
     assert_blocklisted(&storage, 1);
     let _ = cluster.run("n1", "pool remove shared").code(exit::OK);
+    wait_true("all its objects to be deleted", || !objects(&storage).concat().contains("pollux"));
 }
 
 fn frozen_host_is_fenced_and_its_vm_restarts_elsewhere(kind: Kind) {
@@ -97,6 +97,7 @@ fn host_without_a_path_to_the_storage_keeps_its_guest_running(kind: Kind) {
     let pools: Value = cluster.run("n2", "pool list").json();
     assert_eq!(pools[0]["state"], "ready");
     assert!(pools[0]["why"].as_str().unwrap().contains("n1 cannot use it"), "{pools}");
+    assert!(cluster.run("n2", "cluster status").out.contains("pool shared cannot be reached from n1"));
     let dir = tempfile::tempdir().unwrap();
     let _: Value = cluster.run("n1", "volume create other --size 4M --pool shared").json();
     let _ = cluster.run("n1", &format!("volume export other --to {}/other", dir.path().display())).code(exit::OK);

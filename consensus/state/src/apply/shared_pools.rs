@@ -14,7 +14,7 @@ use crate::{
     command::{ApplyOutcome, Refusal},
     id::{Generation, NodeId, PoolId, ReplicaId, VolumeId},
     limits::{CEPH_MONITORS_MAX, CEPH_NAME_MAX, NFS_PATH_MAX, POOLS_MAX, SHARED_POOLS_MAX},
-    shared_pool::{CephPool, Gateway, SharedStorage},
+    shared_pool::{CephPool, Gateway, NfsPool, SharedStorage},
     validation::check_name,
     vm::{Protection, Vm, VmOwnershipPhase, VmStopCause},
     volume::{Pool, Replica, Volume},
@@ -30,10 +30,7 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::NameTaken(self.state.pool_location(same.id)));
         }
         let url = storage.url();
-        let is_same = |pool: &&Pool| pool.storage.as_ref().is_some_and(|other| other.is_same_place(storage));
-        if let Some(same) = self.state.shared_pools().find(is_same) {
-            return Err(Refusal::invalid("path", format!("{url} is pool {} already; use that", same.name)));
-        }
+        self.check_place_is_free(storage, None)?;
         if self.state.pools.len() >= POOLS_MAX {
             return Err(Refusal::limit_reached("pools", POOLS_MAX));
         }
@@ -63,6 +60,33 @@ impl LogEntryApplier<'_> {
         self.state.pools.insert(id, pool);
         self.record_event(EventSubject::default(), text);
         Ok(ApplyOutcome::Done)
+    }
+
+    /// Gateways use the new location once they have lost their sessions at the old one.
+    pub(super) fn set_nfs_location(&mut self, id: PoolId, nfs: &NfsPool) -> ApplyResult {
+        let pool = self.pool(id)?;
+        let Some(SharedStorage::Nfs(before)) = pool.storage.as_deref() else {
+            return Err(Refusal::invalid("pool", format!("{} is not on NFS", self.state.pool_location(id))));
+        };
+        let storage = SharedStorage::Nfs(NfsPool { image_tag: before.image_tag, ..nfs.clone() });
+        check_storage(&storage)?;
+        self.check_place_is_free(&storage, Some(id))?;
+
+        let pool = Pool { path: storage.url(), storage: Some(storage.into()), ..pool.clone() };
+        let text = format!("pool {} is now at {}", pool.name, pool.path);
+        self.state.pools.insert(id, pool);
+        self.record_event(EventSubject::default(), text);
+        Ok(ApplyOutcome::Done)
+    }
+
+    fn check_place_is_free(&self, storage: &SharedStorage, except: Option<PoolId>) -> Result<(), Refusal> {
+        let is_same = |pool: &&Pool| pool.storage.as_ref().is_some_and(|other| other.is_same_place(storage));
+        match self.state.shared_pools().filter(|pool| Some(pool.id) != except).find(is_same) {
+            Some(same) => {
+                Err(Refusal::invalid("path", format!("{} is pool {} already; use that", storage.url(), same.name)))
+            }
+            None => Ok(()),
+        }
     }
 
     /// From here on the image belongs to the volume, and is deleted with it. A gateway that has failed to rename

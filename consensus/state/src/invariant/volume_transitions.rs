@@ -59,8 +59,10 @@ impl ClusterStateTransition<'_> {
                 && *old == crate::volume::Pool { unreachable_from: old.unreachable_from.clone(), ..new.clone() };
             let has_new_login = matches!(proposal.command, Command::SetCephLogin { pool, .. } if pool == *id)
                 && *old == crate::volume::Pool { storage: old.storage.clone(), ..new.clone() };
-            let rule = "a pool changes only by its adoption, a report of a path, or a new login";
-            require(old == new || is_adopted || is_reported || has_new_login, rule, name)?;
+            let has_new_url = matches!(proposal.command, Command::SetNfsLocation { pool, .. } if pool == *id)
+                && *old == crate::volume::Pool { storage: old.storage.clone(), path: old.path.clone(), ..new.clone() };
+            let rule = "a pool changes only by its adoption, a report of a path, a new login or a new URL";
+            require(old == new || is_adopted || is_reported || has_new_login || has_new_url, rule, name)?;
         }
 
         for (id, new) in after.pools.iter().filter(|(id, _)| !before.pools.contains_key(id)) {

@@ -538,6 +538,12 @@ pub(super) fn add_nfs_pool(name: &str) -> Command {
     Command::AddSharedPool { name: name.into(), storage: crate::shared_pool::SharedStorage::Nfs(nfs).into() }
 }
 
+pub(super) fn set_nfs_location(pool: PoolId) -> Command {
+    let server = "192.0.2.8:2049".parse().unwrap();
+    let nfs = crate::shared_pool::NfsPool { server, path: "/next".into(), uid: 0, gid: 0, image_tag: 1 };
+    Command::SetNfsLocation { pool, nfs: nfs.into() }
+}
+
 pub(super) fn set_ceph_login(pool: PoolId) -> Command {
     Command::SetCephLogin { pool, monitors: "192.0.2.6".into(), user: "next".into(), key: crate::backup::SecretsId(8) }
 }

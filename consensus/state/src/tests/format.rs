@@ -285,6 +285,7 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         set_ceph_login(P1),
         add_nfs_pool("nas"),
         adopt_image("data", P1),
+        set_nfs_location(P1),
     ];
     let number = |(at, command): (usize, Command)| Proposal {
         user: None,

@@ -524,11 +524,13 @@ impl StateMachineProptestDriver {
             29..=31 => VolumeCommand::ReplicaMade { volume, replica }.into(),
             32 if action.one_in(2) => match self.state.shared_pools().next().map(|shared| shared.id) {
                 None if action.one_in(8) => set_ceph_login(pool),
+                None if action.one_in(3) => add_nfs_pool("nas"),
                 None => add_ceph_pool("ceph"),
                 Some(shared) if action.one_in(4) => {
                     Command::ReportPoolPath { pool: shared, is_lost: !action.one_in(3) }
                 }
                 Some(_) if action.one_in(5) => Command::ReportPoolPath { pool, is_lost: true },
+                Some(shared) if action.one_in(3) => set_nfs_location(shared),
                 Some(shared) => set_ceph_login(shared),
             },
             32 => VolumeCommand::ReplicaFailed { volume, replica, reason: "torn".to_string() }.into(),

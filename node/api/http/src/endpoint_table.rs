@@ -90,8 +90,9 @@ macro_rules! verbs {
             "Pools and volumes. A pool, and a replica in it, is called `NODE:POOL`; a shared pool has only its name."
             Storage: storage_verbs {
                 Viewer Read GET "/v1/pools" pools() -> Vec<PoolView>, "All pools";
-                Admin Create POST "/v1/pools" add_pool(): AddPool -> PoolView, "Add a directory, a device, a Ceph pool or an NFS directory as a pool";
+                Admin SlowCreate POST "/v1/pools" add_pool(): AddPool -> PoolView, "Add a directory, a device, a Ceph pool or an NFS directory as a pool";
                 Admin SlowWrite POST "/v1/pools/{place}/login" set_pool_login(place): CephLogin -> PoolView, "Change the monitors, the user or the key of a pool on Ceph";
+                Admin SlowWrite POST "/v1/pools/{place}/url" set_pool_url(place): SetPoolUrl -> PoolView, "Change the address, the path or the user of a pool on NFS";
                 Admin Write DELETE "/v1/pools/{place}" remove_pool(place) -> PoolView, "Remove a pool that has no replicas";
                 Operator Create POST "/v1/volumes" create_volume(): CreateVolume -> VolumeView, "Create a volume";
                 Viewer Watch GET "/v1/volumes/{name}" volume/volume_after(name) -> VolumeView, "One volume";
@@ -259,9 +260,10 @@ pub(crate) mod types {
         RemoteAccessView, RemoveNode, RemoveRepository, RemovedView, RenameVolume, RepositoryCheckView,
         RepositoryLossView, RepositoryView, ReserveUploadRequest, ResourceUsageSample, RestartVm, RestoreBackup,
         RestoredVmView, RevokeGroupRole, SetBackupJob, SetClusterSettings, SetHaRestartMode, SetMemoryBudget,
-        SetNodeLabelsRequest, SetNodeRack, SetOidcProvider, SetQuota, SetRepository, SetUserRole, SetVm, SetVmAffinity,
-        SetVmProtectionRequest, SetVolume, SingleSignOnView, SnapshotCloneResultView, SnapshotRef, SnapshotView,
-        StartVm, StopVm, TakeBack, Undelete, UploadedFileView, UsageHistoryView, UsageView, UserView, VerificationView,
-        VerifyRepository, VerifyVolume, VmDefinition, VmFromImage, VmPlan, VmView, VolumeFromImage, VolumeView,
+        SetNodeLabelsRequest, SetNodeRack, SetOidcProvider, SetPoolUrl, SetQuota, SetRepository, SetUserRole, SetVm,
+        SetVmAffinity, SetVmProtectionRequest, SetVolume, SingleSignOnView, SnapshotCloneResultView, SnapshotRef,
+        SnapshotView, StartVm, StopVm, TakeBack, Undelete, UploadedFileView, UsageHistoryView, UsageView, UserView,
+        VerificationView, VerifyRepository, VerifyVolume, VmDefinition, VmFromImage, VmPlan, VmView, VolumeFromImage,
+        VolumeView,
     };
 }

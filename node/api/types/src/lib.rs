@@ -120,7 +120,7 @@ pub use operation::{
 };
 pub use peer_check::{HostMeasurement, LinkMeasurement, PeerCheckView, SyncMeasurement};
 pub use placement_explanation::{PlacementCandidateView, PlacementExplanationView, RECENT_EVENTS_MAX};
-pub use pool::{AddPool, CephLogin, PoolState, PoolView, is_shared_pool_url};
+pub use pool::{AddPool, CephLogin, PoolState, PoolView, SetPoolUrl, is_shared_pool_url};
 pub use protection::{
     FailoverDrillRequest, LockstepCost, LockstepForecast, LockstepPreflight, MemoryVerifyProgressView, Protection,
     SecondaryCandidateView, SecondaryView, SetVmProtectionRequest, UnprotectedTimeView,

@@ -111,6 +111,14 @@ pub struct AddPool {
     pub ceph: Option<CephLogin>,
 }
 
+/// Request for another URL of a pool on NFS.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SetPoolUrl {
+    /// As `nfs://SERVER[:PORT]/PATH[?uid=N&gid=N]`. It must lead to the pool's files.
+    pub url: String,
+}
+
 /// True if this path of a pool stands for shared storage.
 #[must_use]
 pub fn is_shared_pool_url(path: &str) -> bool {

@@ -132,7 +132,9 @@ impl LabNfs {
         self.host.cut_off(nodes)
     }
 
-    fn configuration(&self) -> PathBuf {
+    /// Its configuration file, which it reads when it starts.
+    #[must_use]
+    pub fn configuration(&self) -> PathBuf {
         self.host.dir.join("ganesha.conf")
     }
 

@@ -454,6 +454,10 @@ impl Storage for Daemon {
         self.volumes.add_pool(request)
     }
 
+    async fn set_pool_url(&self, place: &str, request: pollux_api::SetPoolUrl) -> Result<PoolView, ApiError> {
+        Box::pin(self.volumes.set_pool_url(place, &request.url)).await.map_err(|error| error.pool(place))
+    }
+
     async fn set_pool_login(&self, place: &str, request: CephLogin) -> Result<PoolView, ApiError> {
         Box::pin(self.volumes.set_pool_login(place, request)).await.map_err(|error| error.pool(place))
     }

@@ -232,7 +232,13 @@ fn up(format: OutputFormat, verb: LabUpArgs) -> Result<(), CliError> {
     let status = lab.status()?;
     show(format, &status, |status| {
         let tour = tour::text(status, &shell_env::command_name(&program), tour::find_guest(&program).as_deref());
-        format!("{}{tour}", status_text(status))
+        let pools = [(verb.nfs, "nfs"), (verb.ceph, "ceph")].into_iter().filter(|(is_added, _)| *is_added);
+        let pools: Vec<_> = pools
+            .map(|(_, name)| {
+                format!("\nPool {name} is shared; its server's files are in {}\n", lab.dir().join(name).display())
+            })
+            .collect();
+        format!("{}{}{tour}", status_text(status), pools.concat())
     })
 }
 

@@ -5,7 +5,7 @@ mod ceph_files;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use pollux_api::{AddPool, PoolState, PoolView, is_shared_pool_url};
+use pollux_api::{AddPool, PoolState, PoolView, SetPoolUrl, is_shared_pool_url};
 use pollux_display::natural_order::naturally_sorted;
 
 use self::ceph_files::CephArgs;
@@ -43,15 +43,18 @@ pub(crate) enum PoolSubcommand {
     Add(AddPoolArgs),
     /// List all pools with their size, free and used space, and faults.
     List,
-    /// Change the monitors, the user or the key of a pool on Ceph. Open disks keep their connections.
+    /// Change the monitors, the user or the key of a pool on Ceph, or the URL of one on NFS.
     Set {
         /// Name of the shared pool.
         name: String,
+        /// The new URL of a pool on NFS. If its address or path changes, the old one must have stopped working.
+        #[arg(long, conflicts_with_all = ["conf", "monitors", "keyring", "ceph_user"], required_unless_present = "keyring")]
+        url: Option<String>,
         #[command(flatten)]
         ceph: CephArgs,
     },
     /// Remove a pool that has no replicas, or a failed one that holds only snapshots with another replica. Its
-    /// directory stays; a device is unmounted.
+    /// directory stays; a device is unmounted. Deleted volumes in it leave the recycle bin for good.
     Remove {
         /// The pool, as NODE:POOL, or the name of a shared one.
         #[arg(value_name = "NODE:POOL")]
@@ -80,13 +83,21 @@ pub(crate) async fn run(context: &CliContext, verb: PoolSubcommand) -> Result<()
         PoolSubcommand::List => {
             context.show_read(&client.pools().await?, |pools| pool_table(&naturally_sorted(pools, |pool| &pool.place)))
         }
-        PoolSubcommand::Set { name, ceph } => {
+        PoolSubcommand::Set { name, url: Some(url), .. } => {
+            let pool = client.set_pool_url(&name, &SetPoolUrl { url }).await?;
+            show(context.format, &pool, |pool| format!("pool {} is now at {}\n", pool.place, pool.path))
+        }
+        PoolSubcommand::Set { name, url: None, ceph } => {
             let pool = client.set_pool_login(&name, &ceph.login()?).await?;
             show(context.format, &pool, |pool| format!("the hosts now use this login for pool {}\n", pool.place))
         }
         PoolSubcommand::Remove { place } => match client.remove_pool(&place).await {
             Ok(pool) => show(context.format, &pool, |pool| {
-                format!("pool {} is removed; {} still exists\n", pool.place, storage_of(pool))
+                format!(
+                    "pool {} is removed, with any deleted volumes in it; {} still exists\n",
+                    pool.place,
+                    storage_of(pool)
+                )
             }),
             Err(error) => Err(suggest::for_pool(client, &place, error).await),
         },

@@ -89,7 +89,7 @@ pub enum ImageConvertError {
         image: u64,
     },
     /// The image has more data than the limit allows.
-    #[error("the image holds more than the allowed {max} bytes of data; it may have been crafted to fill pools")]
+    #[error("the image holds more than the allowed {max} bytes of data; choose pools with more free space")]
     TooMuchData { max: u64 },
     /// A compressed image does not fit into the temporary directory.
     #[error(

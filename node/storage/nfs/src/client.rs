@@ -40,6 +40,8 @@ pub struct NfsAccess {
     pub gid: u32,
     /// The name of this host's own client, which no other may have.
     pub host_name: String,
+    /// The name of an empty file that tells the pool's directory from an empty mount point.
+    pub marker: String,
     /// A negative control, which only tests set: a replica's client has another name on each host.
     pub is_unfenced: bool,
 }
@@ -100,6 +102,37 @@ impl NfsClient {
         Ok(Some(NfsSpace { used: total.saturating_sub(space_free.unwrap_or(free)), free }))
     }
 
+    /// Checks that the directory has the pool's marker, and that this user may write to it.
+    ///
+    /// # Errors
+    /// See [`NfsError`].
+    pub async fn check_directory(&self) -> Result<(), NfsError> {
+        let directory = self.directory().await?;
+        let (has_marker, is_writable) = tokio::join!(directory.has(&self.access.marker), directory.is_writable());
+        if has_marker != Ok(true) {
+            // Another directory may have its path by now, and has to be looked up.
+            directory.session.lost.cancel();
+            return has_marker.and_then(|_| Err(NfsError::NoMarker(self.access.marker.clone())));
+        }
+        if is_writable? { Ok(()) } else { Err(NfsError::ReadOnly) }
+    }
+
+    /// Makes the directory that of this pool.
+    ///
+    /// # Errors
+    /// See [`NfsError`].
+    pub async fn create_marker(&self) -> Result<(), NfsError> {
+        self.directory().await?.open(&self.access.marker, true, Deny::Nothing).await?.close().await
+    }
+
+    /// Removes the marker, if it exists.
+    ///
+    /// # Errors
+    /// See [`NfsError`].
+    pub async fn remove_marker(&self) -> Result<(), NfsError> {
+        self.directory().await?.remove(&self.access.marker).await
+    }
+
     /// The replicas whose names begin with `prefix`, and of which any file exists.
     ///
     /// # Errors
@@ -134,7 +167,7 @@ impl NfsClient {
         let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
         let directory = self.directory().await?.descend(parent).await?;
         let file = directory.open(name, false, Deny::Everything).await?;
-        let size = file.size().await;
+        let size = file.size_and_id().await.map(|(size, _)| size);
         let first_bytes = file.read(0, FIRST_BYTES).await;
         file.close().await?;
         Ok(ForeignFile { size: size?, first_bytes: first_bytes?.concat() })

@@ -14,7 +14,7 @@ use tokio::{sync::Mutex, time::sleep};
 
 use crate::{
     error::NfsError,
-    metadata::{Extent, HEADER_OFFSETS, Header, SIDECAR_BYTES_MAX},
+    metadata::{Extent, HEADER_OFFSETS, Header, KnownFiles, SIDECAR_BYTES_MAX},
     open_file::OpenFile,
     wire::status::NfsStatus,
 };
@@ -53,6 +53,11 @@ impl NfsControl {
     pub async fn grow(&self, size: u64) -> Result<(), NfsError> {
         if size > self.size.load(Ordering::Relaxed) {
             self.data.grow(size).await?;
+            let mut header = self.header.lock().await;
+            if let Some(files) = header.files.filter(|files| files.data_bytes < size) {
+                let changed = Header { files: Some(KnownFiles { data_bytes: size, ..files }), ..*header };
+                self.replace_header(&mut header, changed).await?;
+            }
             self.size.fetch_max(size, Ordering::Relaxed);
         }
         Ok(())
@@ -118,6 +123,10 @@ impl NfsControl {
         extent: Option<Extent>,
     ) -> Result<(), NfsError> {
         let changed = header.with_extent(sidecar, extent);
+        self.replace_header(header, changed).await
+    }
+
+    async fn replace_header(&self, header: &mut Header, changed: Header) -> Result<(), NfsError> {
         // After a failure nobody knows which header is stored, so no place is known to be free.
         let ends_session = self.data.session.lost.drop_guard_ref();
         write_header(&self.metadata, &changed).await?;
@@ -132,9 +141,17 @@ impl NfsControl {
     /// See [`NfsError`].
     pub async fn release(&self) -> Result<(), NfsError> {
         let _ends_session = self.data.session.lost.drop_guard_ref();
-        self.data.close().await?;
-        self.metadata.close().await?;
-        self.data.session.destroy().await
+        let releasing = async {
+            self.data.close().await?;
+            self.metadata.close().await?;
+            self.data.session.destroy().await
+        };
+        // The next gateway does not wait for this, and may have ended the session already.
+        let is_over = |error: &NfsError| {
+            *error == NfsError::SessionLost
+                || matches!(error.status(), Some(NfsStatus::BADSESSION | NfsStatus::STALE_CLIENTID))
+        };
+        releasing.await.or_else(|error| if is_over(&error) { Ok(()) } else { Err(error) })
     }
 
     fn damaged(&self) -> NfsError {

@@ -65,6 +65,15 @@ impl Directory {
         Ok(self.session.call("query the free space", &request).await?.attributes)
     }
 
+    /// False if the export is read-only, or this user lacks the permission.
+    pub(crate) async fn is_writable(&self) -> Result<bool, NfsError> {
+        let request = [Operation::PutFile(&self.handle), Operation::CheckModify];
+        match self.session.call("check its permissions", &request).await {
+            Err(error) if error.status() == Some(NfsStatus::ROFS) => Ok(false),
+            checked => Ok(!checked?.denies_modify),
+        }
+    }
+
     /// The names that begin with `prefix`.
     pub(crate) async fn list(&self, prefix: &str) -> Result<Vec<String>, NfsError> {
         let mut names = Vec::new();

@@ -3,7 +3,7 @@
 use pollux_gateway::GatewayClaim;
 use rustix::io::Errno;
 
-use crate::wire::status::NfsStatus;
+use crate::{metadata::FileChange, wire::status::NfsStatus};
 
 /// The reason why a request has failed. The caller adds the pool and the replica.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -26,6 +26,20 @@ pub enum NfsError {
     /// The pool's path leads nowhere.
     #[error("the server exports no {0} to this host; give the path that `mount -t nfs4` takes")]
     NoSuchDirectory(String),
+    /// The path leads to another directory than it did.
+    #[error(
+        "the directory lacks the pool's marker file {0}; mount its file system on the server, or if it is the right \
+         one, create that empty file"
+    )]
+    NoMarker(String),
+    /// The export or the directory has changed.
+    #[error("the directory is read-only for this host; export it with rw, and check its owner")]
+    ReadOnly,
+    /// Another program has changed a replica's data file.
+    #[error(
+        "{replica}.raw {change}; put the original back, restore it together with its .meta file, or import it anew"
+    )]
+    ForeignChange { replica: String, change: FileChange },
     /// The directory has no such file.
     #[error("{0} does not exist")]
     NoSuchFile(String),

@@ -34,6 +34,7 @@ pub mod fuzzing;
 pub use client::{ForeignFile, NfsAccess, NfsClient, NfsSpace};
 pub use control::NfsControl;
 pub use error::NfsError;
+pub use metadata::FileChange;
 pub use replica::NfsReplica;
 pub use takeover::NfsOpenRequest;
 pub use wire::status::NfsStatus;

@@ -1,7 +1,7 @@
 //! The format of the metadata file beside a replica. Pure.
 //!
 //! ```text
-//!   0      header       magic (8), length (4), CRC-32 (4), CBOR: the gateway, and the places of the sidecars
+//!   0      header       magic (8), length (4), CRC-32 (4), CBOR: the gateway, the files, the places of the sidecars
 //!   4096   its copy
 //!   8192   sidecars     each at a multiple of 4096
 //! ```
@@ -30,8 +30,40 @@ const FILE_BYTES_MAX: u64 = 8 * SIDECAR_BYTES_MAX;
 pub(crate) struct Header {
     /// That of the last gateway.
     pub(crate) claim: GatewayClaim,
-    activity_log: Option<Extent>,
-    undo_journal: Option<Extent>,
+    /// The files as that gateway has left them; `None` until the first has opened them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) files: Option<KnownFiles>,
+    pub(crate) activity_log: Option<Extent>,
+    pub(crate) undo_journal: Option<Extent>,
+}
+
+/// The signs by which a gateway recognises a replica's files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct KnownFiles {
+    pub(crate) data_bytes: u64,
+    /// Their IDs, if the server has such.
+    pub(crate) data_id: Option<u64>,
+    pub(crate) metadata_id: Option<u64>,
+}
+
+/// A change of a data file that loses writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum FileChange {
+    #[error("was replaced by another file")]
+    Replaced,
+    #[error("has shrunk from {from} to {to} bytes")]
+    Truncated { from: u64, to: u64 },
+}
+
+impl KnownFiles {
+    /// Both files get new IDs when they are copied to another server, and still belong together.
+    pub(crate) fn change_to(self, now: Self) -> Option<FileChange> {
+        if now.data_id != self.data_id && now.metadata_id == self.metadata_id {
+            return Some(FileChange::Replaced);
+        }
+        (now.data_bytes < self.data_bytes)
+            .then_some(FileChange::Truncated { from: self.data_bytes, to: now.data_bytes })
+    }
 }
 
 /// The place of a sidecar in the file, in bytes.
@@ -56,7 +88,7 @@ pub(crate) enum StoredHeader {
 
 impl Header {
     pub(crate) fn new(claim: GatewayClaim) -> Self {
-        Self { claim, activity_log: None, undo_journal: None }
+        Self { claim, files: None, activity_log: None, undo_journal: None }
     }
 
     pub(crate) fn extent(&self, sidecar: SidecarKind) -> Option<Extent> {
@@ -91,8 +123,8 @@ impl Header {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let record = cbor_record::encode(self, EncodedSizeLimit::Small).expect("it has six numbers");
-        let length = u32::try_from(record.len()).expect("it has six numbers");
+        let record = cbor_record::encode(self, EncodedSizeLimit::Small).expect("it has a few numbers");
+        let length = u32::try_from(record.len()).expect("it has a few numbers");
         let mut block = [&MAGIC[..], &length.to_le_bytes(), &crc32fast::hash(&record).to_le_bytes(), &record].concat();
         block.resize(HEADER_BYTES, 0);
         block
@@ -149,6 +181,14 @@ mod tests {
         let encoded = header(7).encode();
         assert_eq!(encoded[..start.len()], start);
         assert!(encoded.len() == 4096 && all_zero(&encoded[start.len()..]));
+    }
+
+    #[test]
+    fn known_files_are_stored_under_fixed_names() {
+        let files = KnownFiles { data_bytes: 1, data_id: Some(2), metadata_id: None };
+        let record = b"\x65files\xa3\x6adata_bytes\x01\x67data_id\x02\x6bmetadata_id\xf6";
+        let encoded = Header { files: Some(files), ..header(7) }.encode();
+        assert!(encoded.windows(record.len()).any(|part| part == record));
     }
 
     #[test]

@@ -166,10 +166,11 @@ impl OpenFile {
         self.write_part(offset, self.read_part(offset, 1).await?).await
     }
 
-    /// Its length, in bytes.
-    pub(crate) async fn size(&self) -> Result<u64, NfsError> {
-        let reply = self.call("query a file's size", &[Operation::PutFile(&self.handle), Operation::GetSize]).await?;
-        required(reply.attributes.size)
+    /// Its length in bytes, and its ID if the server has such.
+    pub(crate) async fn size_and_id(&self) -> Result<(u64, Option<u64>), NfsError> {
+        let request = [Operation::PutFile(&self.handle), Operation::GetSizeAndId];
+        let attributes = self.call("query a file's size", &request).await?.attributes;
+        Ok((required(attributes.size)?, attributes.file_id))
     }
 
     pub(crate) async fn close(&self) -> Result<(), NfsError> {

@@ -9,7 +9,7 @@ use crate::{
     control::{NfsControl, write_header},
     directory::Directory,
     error::NfsError,
-    metadata::{Header, SIDECARS_OFFSET, StoredHeader},
+    metadata::{Header, KnownFiles, SIDECARS_OFFSET, StoredHeader},
     open_file::OpenFile,
     replica::NfsReplica,
     wire::operation::Deny,
@@ -38,6 +38,7 @@ struct ReplicaTakeover<'a> {
 struct ReplicaFiles {
     data: OpenFile,
     metadata: OpenFile,
+    found: KnownFiles,
     header: Header,
     /// True if the file has two copies of `header`.
     is_stored: bool,
@@ -102,7 +103,11 @@ impl SessionStorage for ReplicaTakeover<'_> {
             Some(reclaimed) => reclaimed,
             None => directory.open(&metadata_name, true, deny).await?,
         };
-        Ok(ReplicaFiles { data, metadata, header: Header::new(claim), is_stored: false })
+        let (of_data, of_metadata) = tokio::join!(data.size_and_id(), metadata.size_and_id());
+        let (data_bytes, data_id) = of_data?;
+        let (_, metadata_id) = of_metadata?;
+        let found = KnownFiles { data_bytes, data_id, metadata_id };
+        Ok(ReplicaFiles { data, metadata, found, header: Header::new(claim), is_stored: false })
     }
 
     async fn read_claim(&self, files: &mut ReplicaFiles) -> Result<Option<GatewayClaim>, NfsError> {
@@ -118,11 +123,15 @@ impl SessionStorage for ReplicaTakeover<'_> {
     }
 
     async fn write_claim(&self, files: &mut ReplicaFiles, claim: GatewayClaim) -> Result<(), NfsError> {
+        if let Some(change) = files.header.files.and_then(|known| known.change_to(files.found)) {
+            return Err(NfsError::ForeignChange { replica: self.request.name.to_owned(), change });
+        }
+        let header = Header { claim, files: Some(files.found), ..files.header };
         // A full server may refuse even to overwrite a block, and a gateway should be able to reconnect to it.
-        if files.is_stored && files.header.claim == claim {
+        if files.is_stored && files.header == header {
             return Ok(());
         }
-        files.header.claim = claim;
+        files.header = header;
         write_header(&files.metadata, &files.header).await
     }
 }

@@ -4,7 +4,7 @@ use std::{fs, os::unix::fs::MetadataExt as _};
 
 use bytes::Bytes;
 use pollux_disk::{BlockBackend as _, DiskError, DiskOp, ReadSegment, SidecarKind, perform};
-use pollux_nfs::NfsError;
+use pollux_nfs::{FileChange, NfsError};
 
 use crate::server::{BLOCK, Gateway, REPLICA, SIZE, ServerSettings, TestServer, client, request};
 
@@ -154,4 +154,44 @@ async fn file_is_adopted_without_a_copy_unless_it_is_open() {
     }
     assert!(Gateway::open(1).await.read(0, 512).await.starts_with(b"content\n\0"));
     assert_eq!(fs::metadata(server.file("disk.raw")).unwrap().ino(), inode);
+}
+
+#[tokio::test]
+async fn replaced_or_truncated_file_is_refused() {
+    let mut server = TestServer::start_with(ServerSettings { lease_seconds: 2, ..ServerSettings::default() }).await;
+    let open = async |generation| loop {
+        match Gateway::try_open(&client(1), generation).await {
+            Err(NfsError::GracePeriod) => tokio::time::sleep(std::time::Duration::from_millis(100)).await,
+            opened => return opened?.control.release().await,
+        }
+    };
+    let refusal = |change| Err(NfsError::ForeignChange { replica: REPLICA.into(), change });
+    // A server that keeps running may not notice.
+    let mut change_offline = async |line: &str| {
+        server.crash();
+        server.run(&format!("cd root/vms && {line}"));
+        server.boot().await;
+    };
+    open(1).await.unwrap();
+
+    change_offline("mv disk.raw old.raw && cp old.raw disk.raw").await;
+    assert_eq!(open(2).await, refusal(FileChange::Replaced));
+
+    // That is how a restore, or a move to another server, leaves them.
+    change_offline("mv disk.meta old.meta && cp old.meta disk.meta").await;
+    open(3).await.unwrap();
+
+    change_offline("truncate -s 4096 disk.raw").await;
+    assert_eq!(open(4).await, refusal(FileChange::Truncated { from: SIZE, to: 4096 }));
+}
+
+#[tokio::test]
+async fn directory_without_the_marker_is_not_the_pool() {
+    let _server = TestServer::start().await;
+    let host = client(1);
+    assert_eq!(host.check_directory().await, Err(NfsError::NoMarker("pool".into())));
+    host.create_marker().await.unwrap();
+    assert_eq!(client(2).check_directory().await, Ok(()));
+    host.remove_marker().await.unwrap();
+    assert_eq!(host.check_directory().await, Err(NfsError::NoMarker("pool".into())));
 }

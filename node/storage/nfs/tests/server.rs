@@ -195,6 +195,7 @@ impl Gateway {
 
 pub(crate) fn access(host: u64) -> NfsAccess {
     NfsAccess {
+        marker: "pool".into(),
         server: "127.0.0.1:2049".parse().unwrap(),
         path: "/vms".into(),
         uid: 0,

@@ -70,6 +70,9 @@ pub struct PoolCapacity {
     /// Space that each replica occupies, in bytes.
     #[serde(default)]
     pub replicas: Vec<(ReplicaId, u64)>,
+    /// A fault that does not keep it from being used.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 impl PoolCapacity {
@@ -182,6 +185,7 @@ impl NodeStorage {
             supports_snapshots: usage.reflinks,
             volume_bytes_max: Some(usage.file_max),
             replicas: replicas.collect(),
+            warning: None,
         })
     }
 

@@ -25,6 +25,18 @@ pub enum RbdError {
     /// Ceph has no pool of that name.
     #[error("Ceph has no such pool")]
     NoSuchPool,
+    /// The pool has no such namespace.
+    #[error("the pool has no such namespace; create it with `rbd namespace create`")]
+    NoSuchNamespace,
+    /// The pool cannot hold the headers of images.
+    #[error(
+        "the pool is erasure-coded; add a replicated one instead, after `rbd config pool set REPLICATED \
+         rbd_default_data_pool ERASURE_CODED`"
+    )]
+    ErasureCoded,
+    /// Ceph does not delete an image that is open.
+    #[error("another Ceph client has the image open; `rbd status` names it")]
+    Watched,
     /// The pool has no image of that name.
     #[error("the image does not exist")]
     NoSuchImage,
@@ -40,8 +52,8 @@ pub enum RbdError {
     /// Another program has the image open.
     #[error("the Ceph client {0} has the image open; shut its VM down, or unmap the image")]
     InUse(String),
-    /// An image that is to be adopted has snapshots.
-    #[error("the image has snapshots; delete them first, in the old VM or with `rbd snap purge`")]
+    /// An image that is to be adopted or deleted has snapshots.
+    #[error("the image has snapshots; delete them, for example with `rbd snap purge`")]
     HasSnapshots,
     /// Another worker has fenced this one.
     #[error("Ceph has blocklisted this client")]

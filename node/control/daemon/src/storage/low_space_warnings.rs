@@ -30,9 +30,13 @@ pub(crate) fn space_by_pool(reports: &[PoolUsage]) -> SpaceByPool {
 pub(crate) fn failed_pool_problems(state: &ClusterState, reports: &[PoolUsage]) -> Vec<Problem> {
     let mut problems = Vec::new();
     for PoolUsage { pool, space } in reports {
-        let Err(why) = space else { continue };
+        let Err(why) = space else {
+            problems.extend(lost_path_problem(state, *pool));
+            continue;
+        };
+        // The replicas in a shared pool do not fail with it.
         let mut replicas = state.volumes_in(*pool).flat_map(|volume| volume.replicas.values());
-        if replicas.any(|replica| replica.pool == *pool && replica.failure.is_some()) {
+        if !state.is_shared_pool(*pool) && replicas.any(|replica| replica.pool == *pool && replica.failure.is_some()) {
             continue;
         }
 
@@ -51,6 +55,19 @@ pub(crate) fn failed_pool_problems(state: &ClusterState, reports: &[PoolUsage]) 
         );
     }
     problems
+}
+
+/// The problem of a shared pool that only some hosts reach.
+fn lost_path_problem(state: &ClusterState, pool: PoolId) -> Option<Problem> {
+    let pool = state.pools.get(&pool)?;
+    let hosts: Vec<&str> = pool.unreachable_from.iter().filter_map(|node| state.name_of(*node)).collect();
+    if hosts.is_empty() {
+        return None;
+    }
+    let what = format!("pool {} cannot be reached from {}", pool.name, hosts.join(", "));
+    let hint = "check the network and the storage's access rules; `pollux pool list` shows the error. Guests there use \
+                the pool through other hosts meanwhile";
+    Some(Problem::new(ProblemCode::PoolFailed, what, hint).pools([&pool.name]).nodes(hosts))
 }
 
 /// Problems of all pools that hold replicas and have a tenth of their space left, or less.
@@ -164,6 +181,7 @@ mod tests {
     fn space(free: u64, replicas: &[(u64, u64)]) -> PoolCapacity {
         let replicas = replicas.iter().map(|(id, bytes)| (ReplicaId(*id), *bytes)).collect();
         PoolCapacity {
+            warning: None,
             size: 100 << 30,
             free,
             used: 0,

@@ -300,7 +300,9 @@ pub(crate) fn find_pool<'a>(state: &'a ClusterState, place: &str) -> Result<&'a 
     }
     let Some((node, name)) = place.split_once(':') else {
         let hint = "write it as NODE:POOL, or a shared one by its name; see `pollux pool list`";
-        return Err(ApiError::invalid(format!("{place} is not the name of a pool")).hint(hint));
+        return Err(
+            ApiError::invalid(format!("{place} is not the name of a shared pool, and names no node")).hint(hint)
+        );
     };
     let node = find_node(state, node)?.id;
     let found = state.pools.values().find(|pool| pool.is_on(node) && pool.name == name);

@@ -144,7 +144,8 @@ fn check(state: &ClusterState, me: NodeId, name: &str, path: &str) -> Result<(),
     check_name("pool", name).map_err(|refusal| refusal_error(&refusal))?;
     if !path.starts_with('/') || path.len() > POOL_PATH_MAX || path.chars().any(char::is_control) {
         let message = format!("the pool's path: give an absolute path of at most {POOL_PATH_MAX} bytes");
-        return Err(ApiError::new(ErrorCode::InvalidPath, message));
+        let hint = "a shared pool has a URL instead: nfs://SERVER/PATH or rbd://POOL";
+        return Err(ApiError::new(ErrorCode::InvalidPath, message).hint(hint));
     }
     if let Some(node) = state.nodes.get(&me).filter(|node| node.witness) {
         // This fails with the usual error for a witness.

@@ -31,7 +31,7 @@ impl CephUrl {
         };
         let rest = url.strip_prefix("rbd://").ok_or_else(invalid)?.trim_end_matches('/');
         let (pool, namespace) = rest.split_once('/').unwrap_or((rest, ""));
-        if pool.is_empty() || namespace.contains('/') {
+        if pool.is_empty() || namespace.contains('/') || rest.contains('?') {
             return Err(invalid());
         }
         Ok(Self { pool: pool.to_owned(), namespace: namespace.to_owned() })
@@ -45,6 +45,9 @@ impl NfsUrl {
                 .hint("write nfs://SERVER[:PORT]/PATH, optionally followed by ?uid=N&gid=N")
         };
         let url = Url::parse(text).map_err(|error| invalid(&error.to_string()))?;
+        if url.scheme() != "nfs" {
+            return Err(invalid("it does not begin with nfs://"));
+        }
         let host = url.host_str().ok_or_else(|| invalid("it names no server"))?;
         if !url.username().is_empty() || url.password().is_some() {
             return Err(invalid("NFS has no login"));
@@ -89,7 +92,7 @@ mod tests {
         assert_eq!(parsed("rbd://vms").as_deref(), Some("vms []"));
         assert_eq!(parsed("rbd://vms/").as_deref(), Some("vms []"));
         assert_eq!(parsed("rbd://vms/lab").as_deref(), Some("vms [lab]"));
-        for wrong in ["rbd://", "rbd:///lab", "rbd://a/b/c", "nfs://nas/vms", "/srv/fast"] {
+        for wrong in ["rbd://", "rbd:///lab", "rbd://a/b/c", "rbd://a?data-pool=b", "nfs://nas/vms", "/srv/fast"] {
             assert_eq!(parsed(wrong), None, "{wrong}");
         }
     }

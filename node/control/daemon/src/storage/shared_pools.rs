@@ -93,7 +93,14 @@ impl VolumeService {
         if let (SharedStorage::Ceph(ceph), Some(login)) = (&mut storage, &request.ceph) {
             ceph.key = self.store_key(login).await?;
         }
-        self.run_fence_test(&storage).await?;
+        let local = self.local.require_volumes()?;
+        let marked = step(local.set_pool_marked(&storage, true)).await;
+        marked.map_err(|error| test_error(&storage, self.cluster.identity.name(), &error))?;
+        if let Err(error) = self.run_fence_test(&storage).await {
+            // At worst an empty file stays.
+            let _ = step(local.set_pool_marked(&storage, false)).await;
+            return Err(error);
+        }
 
         let (_, ApplyOutcome::PoolAdded(id)) = self.cluster.propose(add(&storage)).await? else {
             return Err(ApiError::internal("unexpected outcome of adding a pool"));
@@ -108,9 +115,7 @@ impl VolumeService {
         let image_tag = u32::from_le_bytes(image_tag);
 
         if request.path.starts_with("nfs://") && request.ceph.is_none() {
-            let url = NfsUrl::parse(&request.path)?;
-            let server = url.resolve().await?;
-            return Ok(SharedStorage::Nfs(NfsPool { server, path: url.path, uid: url.uid, gid: url.gid, image_tag }));
+            return Ok(SharedStorage::Nfs(nfs_pool(&request.path, image_tag).await?));
         }
         let CephUrl { pool, namespace } = CephUrl::parse(&request.path)?;
         let Some(login) = &request.ceph else {
@@ -155,6 +160,33 @@ impl VolumeService {
         self.run_fence_test(&storage).await?;
 
         self.cluster.propose(set(key)).await?;
+        self.first_view(pool.id).await
+    }
+
+    /// Gives a pool on NFS another URL, after the same test as for a new one. That fails without the pool's marker.
+    pub(crate) async fn set_pool_url(self: &Arc<Self>, place: &str, url: &str) -> Result<PoolView, ApiError> {
+        self.cluster.reject_on_witness("change a shared pool")?;
+        let state = self.cluster.current_state().await;
+        let pool = super::find_pool(&state, place)?;
+        let before = pool.storage.as_deref();
+        let nfs = nfs_pool(url, before.map_or(0, SharedStorage::image_tag)).await?;
+        let set = Command::SetNfsLocation { pool: pool.id, nfs: Box::new(nfs.clone()) };
+        // This also refuses a pool of another kind.
+        self.cluster.dry_run(&state, [&set])?;
+
+        // A gateway at one address cannot fence a gateway at another (safety rule 39).
+        let storage = SharedStorage::Nfs(nfs);
+        let reports = SharedPoolReports::collect(&self.peers, &state, &self.cluster.down_nodes().await).await;
+        let has_moved = before.is_some_and(|before| !before.is_same_place(&storage));
+        if has_moved && reports.best(pool.id).is_some_and(|usage| usage.space.is_ok()) {
+            let message = format!("pool {place} still works at {}, so hosts could write through both", pool.path);
+            let hint =
+                "nothing was changed; remove the old address or export from the server first. Guests pause meanwhile";
+            return Err(ApiError::new(ErrorCode::PoolInUse, message).hint(hint));
+        }
+        self.run_fence_test(&storage).await?;
+
+        self.cluster.propose(set).await?;
         self.first_view(pool.id).await
     }
 
@@ -248,6 +280,12 @@ fn test_error(storage: &SharedStorage, host: &str, error: &SharedPoolError) -> A
     };
     ApiError::new(code, format!("{host} cannot use {}: {error}", storage.url()))
         .hint(format!("nothing was changed; {hint}"))
+}
+
+async fn nfs_pool(url: &str, image_tag: u32) -> Result<NfsPool, ApiError> {
+    let url = NfsUrl::parse(url)?;
+    let server = url.resolve().await?;
+    Ok(NfsPool { server, path: url.path, uid: url.uid, gid: url.gid, image_tag })
 }
 
 fn bare_user(login: &CephLogin) -> String {

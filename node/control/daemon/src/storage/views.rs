@@ -52,7 +52,9 @@ fn pool_view(state: &ClusterState, pool: &Pool, usage: Option<&PoolUsage>, why_u
     let within = || state.volumes_in(pool.id);
     let (status, why, space) = match usage.map(|usage| &usage.space) {
         None => (PoolState::Unknown, Some(why_unknown.to_owned()), None),
-        Some(Ok(space)) => (PoolState::Ready, pool_warning(space).map(str::to_owned), Some(space)),
+        Some(Ok(space)) => {
+            (PoolState::Ready, pool_warning(space).map(str::to_owned).or(space.warning.clone()), Some(space))
+        }
         Some(Err(why)) => (PoolState::Failed, Some(why.to_string()), None),
     };
     let supports_snapshots = space.map(|space| space.supports_snapshots);

@@ -39,7 +39,7 @@ pub(super) async fn until_created(
                 let limit = format_duration(limit);
                 let why = format!("volume {name} is created, but after {limit} it is not ready in {pools}");
                 let hint = format!(
-                    "check with `pollux node list` that those nodes are alive; see the progress with `pollux volume \
+                    "check with `pollux pool list` that those pools work; see the progress with `pollux volume \
                      show {name}`"
                 );
                 Err(CliError::new(CliExit::TimedOut, why).hint(hint))

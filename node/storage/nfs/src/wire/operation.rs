@@ -6,6 +6,7 @@ use super::xdr::XdrWriter;
 
 /// The numbers of the operations.
 pub(crate) mod opcode {
+    pub(crate) const ACCESS: u32 = 3;
     pub(crate) const CLOSE: u32 = 4;
     pub(crate) const COMMIT: u32 = 5;
     pub(crate) const GETATTR: u32 = 9;
@@ -33,6 +34,7 @@ pub(crate) mod opcode {
 pub(super) mod attribute {
     pub(in crate::wire) const SIZE: u32 = 4;
     pub(in crate::wire) const LEASE_TIME: u32 = 10;
+    pub(in crate::wire) const FILEID: u32 = 20;
     pub(in crate::wire) const MAXREAD: u32 = 30;
     pub(in crate::wire) const MAXWRITE: u32 = 31;
     pub(in crate::wire) const MODE: u32 = 33;
@@ -49,6 +51,8 @@ pub(crate) const OVERHEAD_BYTES: u32 = 1024;
 pub(super) const AUTH_NONE: u32 = 0;
 /// The requests that a session may have in flight, if the server grants that many.
 pub(crate) const SLOTS_MAX: u32 = 32;
+/// The permission to change a file, or the entries of a directory.
+pub(super) const ACCESS_MODIFY: u32 = 4;
 /// Data and metadata are on stable storage before the reply.
 pub(super) const FILE_SYNC: u32 = 2;
 
@@ -137,7 +141,9 @@ pub(crate) enum Operation<'a> {
     SaveFile,
     GetFile,
     Lookup(&'a str),
-    GetSize,
+    GetSizeAndId,
+    /// Asks whether this user may change the current file.
+    CheckModify,
     /// The limits and the space of the current file's file system.
     GetFileSystem,
     List(ListingPosition),
@@ -195,7 +201,8 @@ impl Operation<'_> {
             Self::SaveFile => out.u32(opcode::SAVEFH),
             Self::GetFile => out.u32(opcode::GETFH),
             Self::Lookup(name) => out.u32(opcode::LOOKUP).opaque(name.as_bytes()),
-            Self::GetSize => encode_bitmap(out.u32(opcode::GETATTR), &[SIZE]),
+            Self::GetSizeAndId => encode_bitmap(out.u32(opcode::GETATTR), &[SIZE, attribute::FILEID]),
+            Self::CheckModify => out.u32(opcode::ACCESS).u32(ACCESS_MODIFY),
             Self::GetFileSystem => {
                 let attributes = [LEASE_TIME, MAXREAD, MAXWRITE, SPACE_AVAIL, SPACE_FREE, SPACE_TOTAL];
                 encode_bitmap(out.u32(opcode::GETATTR), &attributes)

@@ -3,7 +3,9 @@
 use bytes::Bytes;
 
 use super::{
-    operation::{ClientId, FILE_SYNC, FileHandle, ListingPosition, SessionId, StateId, attribute, opcode},
+    operation::{
+        ACCESS_MODIFY, ClientId, FILE_SYNC, FileHandle, ListingPosition, SessionId, StateId, attribute, opcode,
+    },
     rpc::read_acceptance,
     status::NfsStatus,
     xdr::XdrReader,
@@ -24,6 +26,8 @@ pub(crate) struct Reply {
     pub(crate) session: Option<NewSession>,
     pub(crate) file: Option<FileHandle>,
     pub(crate) attributes: Attributes,
+    /// True if the server knows that this user may not change the file.
+    pub(crate) denies_modify: bool,
     pub(crate) listing: Option<Listing>,
     pub(crate) opened: Option<StateId>,
     pub(crate) read: Option<ReadData>,
@@ -50,6 +54,8 @@ pub(crate) struct NewSession {
 #[derive(Debug, Default)]
 pub(crate) struct Attributes {
     pub(crate) size: Option<u64>,
+    /// The inode's number.
+    pub(crate) file_id: Option<u64>,
     pub(crate) lease_seconds: Option<u32>,
     pub(crate) read_max: Option<u64>,
     pub(crate) write_max: Option<u64>,
@@ -107,6 +113,11 @@ impl Reply {
             opcode::CREATE_SESSION => self.session = Some(read_session(reader)?),
             opcode::GETFH => self.file = Some(read_file_handle(reader)?),
             opcode::GETATTR => self.attributes = read_attributes(reader)?,
+            opcode::ACCESS => {
+                let checked = reader.u32()?;
+                let granted = reader.u32()?;
+                self.denies_modify = checked & !granted & ACCESS_MODIFY != 0;
+            }
             opcode::READDIR => self.listing = Some(read_listing(reader)?),
             opcode::OPEN => self.opened = Some(read_open(reader)?),
             opcode::READ => self.read = Some(ReadData { is_at_end: reader.bool()?, data: reader.opaque()? }),
@@ -188,6 +199,7 @@ fn read_attributes(reader: &mut XdrReader) -> Result<Attributes, NfsError> {
         match number {
             attribute::SIZE => attributes.size = Some(values.u64()?),
             attribute::LEASE_TIME => attributes.lease_seconds = Some(values.u32()?),
+            attribute::FILEID => attributes.file_id = Some(values.u64()?),
             attribute::MAXREAD => attributes.read_max = Some(values.u64()?),
             attribute::MAXWRITE => attributes.write_max = Some(values.u64()?),
             attribute::SPACE_AVAIL => attributes.space_available = Some(values.u64()?),

@@ -56,6 +56,7 @@ impl ClientCache {
                 uid: *uid,
                 gid: *gid,
                 host_name: format!("{}host-{}", image_prefix(storage), self.me.0),
+                marker: format!("{}pool", image_prefix(storage)),
                 is_unfenced,
             })),
         }

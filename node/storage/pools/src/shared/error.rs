@@ -16,8 +16,12 @@ pub enum SharedPoolError {
     NotGateway,
     #[error("the storage does not shut a host out when another takes over")]
     FenceFailed,
-    #[error("it is not a raw image; only those can be adopted")]
+    #[error(
+        "it is not a raw image, and only those can be adopted; import it without --adopt, or convert it with qemu-img"
+    )]
     NotRaw,
+    #[error("its metadata is missing, so another program has replaced it; put the original back, or import it anew")]
+    NoActivityLog,
     #[error("{}", pollux_wire::rpc_error_codes::error_chain(.0))]
     Io(pollux_disk::DiskError),
     #[error(transparent)]
@@ -39,8 +43,14 @@ impl SharedPoolError {
         matches!(self, Self::Rbd(RbdError::NoSuchImage) | Self::Nfs(NfsError::NoSuchFile(_)))
     }
 
+    /// True if no host can use the image until somebody has repaired it.
     pub(super) fn is_damaged(&self) -> bool {
-        matches!(self, Self::Rbd(RbdError::Damaged(_)) | Self::Nfs(NfsError::Damaged(_)))
+        matches!(
+            self,
+            Self::NoActivityLog
+                | Self::Rbd(RbdError::Damaged(_) | RbdError::UnsafeFeature(_) | RbdError::UnsafeSetting { .. })
+                | Self::Nfs(NfsError::Damaged(_) | NfsError::ForeignChange { .. })
+        )
     }
 
     pub(super) fn is_pool_full(&self) -> bool {

@@ -46,6 +46,14 @@ impl NodeStorage {
         FenceTest { me: self.inner.me.node, client: self.inner.shared_clients.get(storage), image, first: None }
     }
 
+    /// Marks storage as that of a new pool, or removes the mark. Only NFS needs one.
+    ///
+    /// # Errors
+    /// See [`SharedPoolError`].
+    pub async fn set_pool_marked(&self, storage: &SharedStorage, is_marked: bool) -> Result<(), SharedPoolError> {
+        self.inner.shared_clients.get(storage).set_marked(is_marked).await
+    }
+
     /// True if the storage has any of this pool's images, so that it is the one in which they were created.
     ///
     /// # Errors

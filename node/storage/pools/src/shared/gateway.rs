@@ -320,9 +320,9 @@ fn vm_of(state: &ClusterState, volume: VolumeId) -> Option<&Vm> {
 
 async fn prepare_activity_log(control: &dyn ImageControl, duty: &Duty) -> Result<(), SharedPoolError> {
     // A damaged log must show here: in a session it would count as the loss of the image, and be retried at once.
-    let log = control.read_sidecar(SidecarKind::ActivityLog).await?;
-    if log.is_none() && !duty.is_created {
-        control.replace_sidecar(SidecarKind::ActivityLog, pollux_volume::empty_activity_log().into()).await?;
+    match control.read_sidecar(SidecarKind::ActivityLog).await? {
+        Some(_) => Ok(()),
+        None if duty.is_created => Err(SharedPoolError::NoActivityLog),
+        None => control.replace_sidecar(SidecarKind::ActivityLog, pollux_volume::empty_activity_log().into()).await,
     }
-    Ok(())
 }

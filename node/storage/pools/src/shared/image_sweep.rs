@@ -7,16 +7,35 @@ use std::time::Duration;
 use pollux_state::{shared_pool::SharedStorage, volume::Pool};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::image_names::{image_prefix, parse_image_name};
+use super::{
+    error::SharedPoolError,
+    image_names::{image_prefix, parse_image_name},
+};
 use crate::{NodeStorage, reconcile::PoolChangeTracker};
 
 /// The head start of each host over the next.
 const TURN: Duration = Duration::from_secs(20);
 /// The delay after a failure, which doubles with each that follows.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(5);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(120);
 /// The time for the last sweep of a pool that was removed.
 const LAST_SWEEP_TIMEOUT: Duration = Duration::from_secs(3600);
+
+enum SweepFailure {
+    /// The pool's probe reports the cause.
+    List,
+    Delete {
+        image: String,
+        error: SharedPoolError,
+    },
+}
+
+impl SweepFailure {
+    fn warning(&self) -> Option<String> {
+        let Self::Delete { image, error } = self else { return None };
+        Some(format!("{image} of a deleted volume still takes space: {error}"))
+    }
+}
 
 impl NodeStorage {
     /// Returns when the pool has been removed.
@@ -30,9 +49,9 @@ impl NodeStorage {
             let state = applied.borrow_and_update().state.clone();
             if !state.pools.contains_key(&pool) {
                 // It may have held deleted volumes.
-                if self.wait_for_turn(record).is_zero()
-                    && timeout(LAST_SWEEP_TIMEOUT, self.sweep(storage)).await != Ok(true)
-                {
+                let last_sweep =
+                    async { self.sweep(storage).await.is_ok() && self.set_pool_marked(storage, false).await.is_ok() };
+                if self.wait_for_turn(record).is_zero() && timeout(LAST_SWEEP_TIMEOUT, last_sweep).await != Ok(true) {
                     tracing::warn!(pool = storage.url(), "images of deleted volumes may be left in a removed pool");
                 }
                 return;
@@ -46,7 +65,9 @@ impl NodeStorage {
             tokio::select! {
                 running = applied.changed() => if running.is_err() { return },
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                    if self.sweep(storage).await {
+                    let failure = self.sweep(storage).await.err();
+                    self.inner.probes.record_sweep(pool, failure.as_ref().and_then(SweepFailure::warning));
+                    if failure.is_none() {
                         due = None;
                         retry_delay = RETRY_DELAY_MIN;
                     } else {
@@ -66,14 +87,14 @@ impl NodeStorage {
         earlier.map(|_| TURN).sum()
     }
 
-    /// True if no such image is left.
-    async fn sweep(&self, storage: &SharedStorage) -> bool {
+    /// Deletes all such images that it can, and returns the first failure.
+    async fn sweep(&self, storage: &SharedStorage) -> Result<(), SweepFailure> {
         let client = self.inner.shared_clients.get(storage);
         let mut images = match client.list(&image_prefix(storage)).await {
             Ok(images) => images,
             Err(error) => {
                 tracing::warn!(pool = storage.url(), %error, "cannot list the images of a shared pool");
-                return false;
+                return Err(SweepFailure::List);
             }
         };
         let state = self.state();
@@ -81,16 +102,16 @@ impl NodeStorage {
             .retain(|image| parse_image_name(storage, image).is_some_and(|replica| state.was_replica_removed(replica)));
         drop(state);
 
-        let mut is_clean = true;
+        let mut outcome = Ok(());
         for image in images {
             match client.delete(&image).await {
                 Ok(()) => tracing::info!(image, "a replica was removed"),
                 Err(error) => {
                     tracing::warn!(image, %error, "cannot delete a removed replica");
-                    is_clean = false;
+                    outcome = outcome.and(Err(SweepFailure::Delete { image, error }));
                 }
             }
         }
-        is_clean
+        outcome
     }
 }

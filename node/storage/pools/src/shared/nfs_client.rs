@@ -21,7 +21,12 @@ const IMAGE_SIGNATURES: [&[u8]; 7] =
 impl StorageClient for NfsClient {
     async fn probe(&self) -> Result<PoolCapacity, SharedPoolError> {
         let space = self.probe().await?;
+        self.check_directory().await?;
         Ok(space.map(|NfsSpace { used, free }| PoolCapacity::of_shared_pool(used, free)).unwrap_or_default())
+    }
+
+    async fn set_marked(&self, is_marked: bool) -> Result<(), SharedPoolError> {
+        Ok(if is_marked { self.create_marker().await } else { self.remove_marker().await }?)
     }
 
     async fn list(&self, prefix: &str) -> Result<Vec<String>, SharedPoolError> {
@@ -39,6 +44,7 @@ impl StorageClient for NfsClient {
     /// There is no wait for a release, since fencing leaves nothing behind on the server.
     async fn open(&self, request: OpenRequest<'_>) -> Result<TakenImage, SharedPoolError> {
         let OpenRequest { image, claim, size, if_missing, .. } = request;
+        self.check_directory().await?;
         if let IfMissing::Adopt(foreign_image) = if_missing {
             self.adopt(foreign_image, image).await?;
         }

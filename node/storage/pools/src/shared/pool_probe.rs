@@ -20,6 +20,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Debug, Default)]
 pub(crate) struct PoolProbes {
     by_pool: Mutex<BTreeMap<PoolId, ProbeResult>>,
+    sweep_warnings: Mutex<BTreeMap<PoolId, Option<String>>>,
 }
 
 #[derive(Debug)]
@@ -29,7 +30,13 @@ struct ProbeResult {
 }
 
 impl PoolProbes {
+    pub(super) fn record_sweep(&self, pool: PoolId, warning: Option<String>) {
+        self.sweep_warnings.lock().insert(pool, warning);
+    }
+
     fn record(&self, pool: PoolId, space: Result<PoolCapacity, SharedPoolError>) {
+        let warning = self.sweep_warnings.lock().get(&pool).cloned().flatten();
+        let space = space.map(|space| PoolCapacity { warning, ..space });
         self.by_pool.lock().insert(pool, ProbeResult { at: Instant::now(), space });
     }
 
@@ -40,6 +47,7 @@ impl PoolProbes {
 
     pub(crate) fn forget(&self, pool: PoolId) {
         self.by_pool.lock().remove(&pool);
+        self.sweep_warnings.lock().remove(&pool);
     }
 }
 

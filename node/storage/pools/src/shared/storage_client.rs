@@ -16,6 +16,11 @@ pub(super) trait StorageClient: Send + Sync {
     /// Waits for a response, and returns the pool's space; all zeros if the storage does not report it.
     async fn probe(&self) -> Result<PoolCapacity, SharedPoolError>;
 
+    /// Marks the storage as this pool's, or removes the mark, if another could come to be in its place.
+    async fn set_marked(&self, _is_marked: bool) -> Result<(), SharedPoolError> {
+        Ok(())
+    }
+
     /// The images whose names begin with `prefix`.
     async fn list(&self, prefix: &str) -> Result<Vec<String>, SharedPoolError>;
 

@@ -1,10 +1,14 @@
 //! Makes another program's image a replica, without copying it.
 
+use std::sync::mpsc;
+
+use pollux_disk::BufferPool;
 use rustix::io::Errno;
 
 use super::connection::{ConnectedPool, check_settings};
 use crate::{
     error::{CephContext as _, RbdError},
+    io_protocol::{IoKind, IoRequest},
     sys::{Image, OBJECT_MAP},
 };
 
@@ -30,7 +34,20 @@ pub(super) fn inspect(pool: ConnectedPool, name: &str) -> Result<u64, RbdError> 
     }
     // Images of format 1 have none.
     image.id().context("read the image's ID")?;
-    image.size().context("read the image's size")
+    let size = image.size().context("read the image's size")?;
+    // Its data may be in another pool, or in a parent there.
+    read_first_byte(&image).context("read the image's data, which may be in another pool")?;
+    Ok(size)
+}
+
+fn read_first_byte(image: &Image) -> Result<(), Errno> {
+    let (sender, done) = mpsc::sync_channel(1);
+    let read = IoRequest { tag: 0, kind: IoKind::Read, offset: 0, bytes: 1 };
+    image.submit(read, BufferPool::default().take(1), move |result, _| {
+        // The receiver waits below.
+        let _ = sender.send(result);
+    });
+    done.recv().unwrap_or(Err(Errno::CANCELED)).map(drop)
 }
 
 /// Renames an image, unless an earlier attempt has. The rename comes last, so a failure leaves it to its old owner.

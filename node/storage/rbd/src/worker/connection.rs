@@ -66,6 +66,8 @@ impl ConnectedPool {
     pub(super) fn create_image(self, name: &str, size: u64) -> Result<(), RbdError> {
         match Image::create(self.objects, name, size) {
             Err(Errno::EXIST) => Err(RbdError::ImageExists),
+            Err(Errno::NOENT) => Err(RbdError::NoSuchNamespace),
+            Err(Errno::OPNOTSUPP) => Err(RbdError::ErasureCoded),
             created => created.context("create the image"),
         }
     }

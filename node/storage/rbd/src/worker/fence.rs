@@ -49,7 +49,11 @@ impl ImageFence {
     /// Removes the image, which nobody else may have open, and then its record.
     pub(super) fn delete(self) -> Result<(), RbdError> {
         drop(self.image);
-        Image::remove(self.pool.objects, &self.name).context("remove the image")?;
+        match Image::remove(self.pool.objects, &self.name) {
+            Err(Errno::NOTEMPTY) => return Err(RbdError::HasSnapshots),
+            Err(Errno::BUSY) => return Err(RbdError::Watched),
+            removed => removed.context("remove the image")?,
+        }
         // Last: without the record, a former gateway could open the image.
         self.pool.objects.remove(&self.record_object).context("remove the gateway record")
     }

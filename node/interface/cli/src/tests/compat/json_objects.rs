@@ -74,6 +74,7 @@ pub(super) fn all_inputs() -> Vec<CompatTestInputObject> {
         input::<AcceptStaleReplicaRequest>("accept-replica"),
         input::<AddPool>("add-pool"),
         input::<pollux_api::CephLogin>("ceph-login"),
+        input::<pollux_api::SetPoolUrl>("set-pool-url"),
         input::<AddReplica>("add-replica"),
         input::<SetQuota>("set-quota"),
         input::<AddUser>("add-user"),

@@ -78,6 +78,7 @@ pub(super) const ROUTES: &[(&str, &str, &str)] = &[
     ("POST /v1/operations/{id}/cancel", "", "operation"),
     ("POST /v1/pools", "add-pool", "pool"),
     ("POST /v1/pools/{place}/login", "ceph-login", "pool"),
+    ("POST /v1/pools/{place}/url", "set-pool-url", "pool"),
     ("POST /v1/snapshots", "snapshot-ref", "snapshot"),
     ("POST /v1/snapshots/clone", "clone-snapshot", "cloned"),
     ("POST /v1/snapshots/delete", "snapshot-ref", "snapshot"),
