@@ -20,7 +20,7 @@ use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     net::{
         TcpSocket, TcpStream,
-        tcp::{OwnedReadHalf, OwnedWriteHalf},
+        tcp::{ReadHalf, WriteHalf},
     },
     sync::{mpsc, oneshot},
     task::JoinSet,
@@ -73,22 +73,22 @@ struct AwaitedReply<'a> {
 impl Connection {
     pub(crate) async fn open(server: SocketAddr, credentials: Credentials) -> Result<Self, NfsError> {
         let connected = timeout(CONNECT_TIMEOUT, connect(server)).await.unwrap_or(Err(Errno::TIMEDOUT.into()));
-        let stream =
+        let mut stream =
             connected.map_err(|error| NfsError::Unreachable(Errno::from_io_error(&error).unwrap_or(Errno::IO)))?;
-        let (reader, writer) = stream.into_split();
         let (requests, queued) = mpsc::channel(QUEUED_REQUESTS_MAX);
         let awaited = AwaitedReplies::default();
         let lost = CancellationToken::new();
 
-        let sending = send_requests(writer, queued);
-        let receiving = receive_replies(reader, Arc::clone(&awaited));
+        let receivers = Arc::clone(&awaited);
         let marks_lost = lost.clone().drop_guard();
         let mut task = JoinSet::new();
         task.spawn(async move {
+            // An owned half would send a FIN when it is dropped, after which the port stays taken for a minute.
+            let (reader, writer) = stream.split();
             // Any end of either is the end of the connection, which is all that the sessions need to know.
             tokio::select! {
-                _ = sending => {}
-                _ = receiving => {}
+                _ = send_requests(writer, queued) => {}
+                _ = receive_replies(reader, receivers) => {}
             }
             drop(marks_lost);
         });
@@ -139,7 +139,7 @@ async fn connect(server: SocketAddr) -> io::Result<TcpStream> {
     socket.connect(server).await
 }
 
-async fn send_requests(mut socket: OwnedWriteHalf, mut queued: mpsc::Receiver<[Bytes; 3]>) -> io::Result<()> {
+async fn send_requests(mut socket: WriteHalf<'_>, mut queued: mpsc::Receiver<[Bytes; 3]>) -> io::Result<()> {
     let mut batch = Vec::new();
     while queued.recv_many(&mut batch, QUEUED_REQUESTS_MAX).await > 0 {
         let pieces = batch.iter().flatten().filter(|piece| !piece.is_empty());
@@ -154,7 +154,7 @@ async fn send_requests(mut socket: OwnedWriteHalf, mut queued: mpsc::Receiver<[B
     Ok(())
 }
 
-async fn receive_replies(socket: OwnedReadHalf, awaited: AwaitedReplies) -> io::Result<()> {
+async fn receive_replies(socket: ReadHalf<'_>, awaited: AwaitedReplies) -> io::Result<()> {
     let mut socket = BufReader::with_capacity(RECEIVE_BUFFER_BYTES, socket);
     let buffers = BufferPool::default();
     loop {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use pollux_disk::{BlockBackend as _, DiskError, DiskOp, ReadSegment, SidecarKind, perform};
 use pollux_nfs::{FileChange, NfsError};
 
-use crate::server::{BLOCK, Gateway, REPLICA, SIZE, ServerSettings, TestServer, client, request};
+use crate::server::{BLOCK, Gateway, REPLICA, SIZE, ServerSettings, TestServer, client, is_nfsd, request};
 
 const MIB: u64 = 1 << 20;
 
@@ -57,9 +57,9 @@ async fn check_against_a_model(minor_version: u8) {
     let rest =
         DiskOp::WriteZeroes { offset: 8 * MIB, bytes: 40 * MIB, may_punch: true, fast_only: false, durable: true };
     perform(&mut gateway.replica, rest).await.unwrap();
-    let stored = fs::read(server.file("disk.raw")).unwrap();
+    let stored = fs::read(server.file("the-disk.raw")).unwrap();
     assert!(stored.len() as u64 == SIZE && stored.starts_with(&model), "it is a raw image");
-    assert!(fs::metadata(server.file("disk.raw")).unwrap().blocks() * 512 < 9 * MIB, "zeros take no space");
+    assert!(fs::metadata(server.file("the-disk.raw")).unwrap().blocks() * 512 < 9 * MIB, "zeros take no space");
 }
 
 #[tokio::test]
@@ -83,7 +83,7 @@ async fn replica_grows_and_reads_its_holes_as_holes() {
     gateway.control.grow(1 << 40).await.unwrap();
 
     assert_eq!(gateway.replica.refresh_size(), 1 << 40);
-    assert_eq!(fs::metadata(server.file("disk.raw")).unwrap().len(), 1 << 40);
+    assert_eq!(fs::metadata(server.file("the-disk.raw")).unwrap().len(), 1 << 40);
     assert_eq!(gateway.read(SIZE - 512, 512).await, [7; 512]);
     let hole = pollux_disk::read(&mut gateway.replica, SIZE, 32 << 20).await.unwrap();
     assert_eq!((ReadSegment::total_bytes(&hole), ReadSegment::data_bytes(&hole)), (32 * MIB, 0));
@@ -153,12 +153,16 @@ async fn file_is_adopted_without_a_copy_unless_it_is_open() {
         host.adopt("images/100/old.raw", REPLICA).await.unwrap();
     }
     assert!(Gateway::open(1).await.read(0, 512).await.starts_with(b"content\n\0"));
-    assert_eq!(fs::metadata(server.file("disk.raw")).unwrap().ino(), inode);
+    assert_eq!(fs::metadata(server.file("the-disk.raw")).unwrap().ino(), inode);
 }
 
 #[tokio::test]
 async fn replaced_or_truncated_file_is_refused() {
-    let mut server = TestServer::start_with(ServerSettings { lease_seconds: 2, ..ServerSettings::default() }).await;
+    let mut server = TestServer::start_with(ServerSettings {
+        lease_seconds: if is_nfsd() { 10 } else { 2 },
+        ..ServerSettings::default()
+    })
+    .await;
     let open = async |generation| loop {
         match Gateway::try_open(&client(1), generation).await {
             Err(NfsError::GracePeriod) => tokio::time::sleep(std::time::Duration::from_millis(100)).await,
@@ -174,14 +178,14 @@ async fn replaced_or_truncated_file_is_refused() {
     };
     open(1).await.unwrap();
 
-    change_offline("mv disk.raw old.raw && cp old.raw disk.raw").await;
+    change_offline("mv the-disk.raw old.raw && cp old.raw the-disk.raw").await;
     assert_eq!(open(2).await, refusal(FileChange::Replaced));
 
     // That is how a restore, or a move to another server, leaves them.
-    change_offline("mv disk.meta old.meta && cp old.meta disk.meta").await;
+    change_offline("mv the-disk.meta old.meta && cp old.meta the-disk.meta").await;
     open(3).await.unwrap();
 
-    change_offline("truncate -s 4096 disk.raw").await;
+    change_offline("truncate -s 4096 the-disk.raw").await;
     assert_eq!(open(4).await, refusal(FileChange::Truncated { from: SIZE, to: 4096 }));
 }
 

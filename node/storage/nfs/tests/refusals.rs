@@ -6,7 +6,7 @@ use pollux_disk::DiskError;
 use pollux_nfs::{NfsAccess, NfsClient, NfsError, NfsOpenRequest};
 use rustix::io::Errno;
 
-use crate::server::{BLOCK, Gateway, REPLICA, ServerSettings, TestServer, access, claim, client, request};
+use crate::server::{BLOCK, Gateway, REPLICA, ServerSettings, TestServer, access, claim, client, request, wait_until};
 
 #[tokio::test]
 async fn wrong_address_or_path_is_named() {
@@ -37,18 +37,18 @@ async fn squashed_root_needs_the_owner_of_the_directory() {
     assert_eq!(refused, NfsError::Forbidden("create first.raw".into()));
 
     Gateway::try_open(&as_user(107, 108), 1).await.unwrap().write(b'A').await.unwrap();
-    assert_eq!(server.run("stat -c '%u %g %a' root/vms/own/disk.raw").trim(), "107 108 600");
+    assert_eq!(server.run("stat -c '%u %g %a' root/vms/own/the-disk.raw").trim(), "107 108 600");
 }
 
 #[tokio::test]
 async fn missing_or_truncated_file_does_not_pass_for_an_empty_one() {
     let server = TestServer::start().await;
     let missing = client(1).open(NfsOpenRequest { creates: false, ..request(REPLICA, 1) }).await.unwrap_err();
-    assert_eq!(missing, NfsError::NoSuchFile("disk.raw".into()));
+    assert_eq!(missing, NfsError::NoSuchFile("the-disk.raw".into()));
     assert_eq!(server.run("ls root/vms"), "");
 
     let mut gateway = Gateway::open(1).await;
-    server.run("truncate -s 512 root/vms/disk.raw");
+    server.run("truncate -s 512 root/vms/the-disk.raw");
     let read = pollux_disk::read(&mut gateway.replica, 0, 4096).await;
     assert!(matches!(read, Err(DiskError::Io { source: Errno::NODATA, .. })), "{read:?}");
 }
@@ -58,7 +58,7 @@ async fn gateway_record_survives_damage_to_one_copy() {
     let server = TestServer::start().await;
     Gateway::open(2).await;
     let damage = |copy: usize| {
-        let file = File::options().write(true).open(server.file("disk.meta")).unwrap();
+        let file = File::options().write(true).open(server.file("the-disk.meta")).unwrap();
         file.write_all_at(b"rot", (copy * BLOCK + 20) as u64).unwrap();
     };
 
@@ -70,5 +70,15 @@ async fn gateway_record_survives_damage_to_one_copy() {
     assert_eq!(Gateway::try_open(&client(1), 1).await.err(), Some(NfsError::Superseded(claim(2))));
 
     damage(0);
-    assert_eq!(Gateway::try_open(&client(3), 3).await.err(), Some(NfsError::Damaged("disk.meta".into())));
+    assert_eq!(Gateway::try_open(&client(3), 3).await.err(), Some(NfsError::Damaged("the-disk.meta".into())));
+}
+
+#[tokio::test]
+async fn closed_connections_free_their_reserved_ports() {
+    let server = TestServer::start().await;
+    for _ in 0..50 {
+        client(1).probe().await.unwrap();
+    }
+    wait_until("the sockets to be closed", || server.run("ss -Htn dport = :2049").is_empty()).await;
+    assert_eq!(server.run("ss -Htan dport = :2049"), "");
 }

@@ -16,7 +16,8 @@ use pollux_wire::id::{Generation, NodeId};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
-pub(crate) const REPLICA: &str = "disk";
+/// nfsd does not recognise a client whose name has fewer than eight bytes after a restart.
+pub(crate) const REPLICA: &str = "the-disk";
 pub(crate) const SIZE: u64 = 64 << 20;
 pub(crate) const BLOCK: usize = 4096;
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -120,7 +121,9 @@ impl TestServer {
         // Without that daemon, nfsd remembers no client across a restart.
         self.run(&format!("until ls -l /proc/{}/fd | grep -q inotify; do sleep 0.1; done", self.daemons[1].id()));
         let versions = ["-N 4.1 -N 4.2", "-N 4.2", ""][usize::from(minor_version)];
-        self.run(&format!("rpc.nfsd -N 3 -V 4.0 {versions} --lease-time {lease_seconds} 4"));
+        self.run(&format!(
+            "rpc.nfsd -N 3 -V 4.0 {versions} --lease-time {lease_seconds} --grace-time {lease_seconds} 4"
+        ));
     }
 
     /// Ends the server without notice to its clients.

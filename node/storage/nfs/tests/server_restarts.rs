@@ -41,6 +41,6 @@ async fn idle_gateway_keeps_its_lease() {
         assert!(timeout(Duration::from_secs(4), gateway.control.keep_alive()).await.is_err(), "the session was lost");
     }
 
-    assert_eq!(host.inspect("disk.raw").await.err(), Some(NfsError::InUse("disk.raw".into())));
+    assert_eq!(host.inspect("the-disk.raw").await.err(), Some(NfsError::InUse("the-disk.raw".into())));
     gateway.write(b'A').await.unwrap();
 }
