@@ -1,5 +1,6 @@
 //! Lockstep with a single copy of the disk, in a shared pool (safety rule 13).
 
+use pollux_failpoints::safeguard_switches::DisableableSafeguard;
 use pollux_system_tests::{SETTLE, TestCluster, TestGuestClient, exit};
 use serde_json::Value;
 
@@ -14,6 +15,8 @@ on_both_kinds! {
     gateway_follows_each_change_of_the_pair,
     #[ignore = "slow: deploy/test --all"]
     pair_ends_if_its_secondary_cannot_undo,
+    #[ignore = "slow: deploy/test --all"]
+    vm_starts_while_its_secondary_becomes_the_gateway,
 }
 
 /// Waits for lockstep, and returns the primary and the secondary.
@@ -65,6 +68,34 @@ fn shared_disk_matches_memory_after_each_loss_of_a_host(kind: Kind) {
     monitor.finish().assert_nothing_lost(&boot);
 }
 
+/// Kills the guest amid a burst of writes, up to 12 times. True once it finds that its disk does not match its memory.
+fn failover_leaves_a_wrong_disk(cluster: &TestCluster) -> bool {
+    let (guest, _) = boot(cluster);
+    (0..12).any(|_| {
+        let (owner, secondary) = wait_protected(cluster, "n3");
+        guest.request("DISKHURRY 2000");
+        cluster.kill_qemu(&owner);
+        cluster.wait_running_on(&secondary);
+        ["DISKCHECK", "DISK"].iter().any(|request| !guest.reply_to(request).starts_with("OK "))
+    })
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn without_undoing_a_shared_disk_is_ahead_of_memory() {
+    let (cluster, _storage) = start(Kind::Nfs);
+    let _wrappers = ["n1", "n2", "n3"]
+        .map(|node| cluster.restart_with_variable(node, "POLLUX_WITHOUT", DisableableSafeguard::Undoing.name()));
+    assert!(failover_leaves_a_wrong_disk(&cluster));
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn writes_in_flight_to_a_shared_disk_are_undone() {
+    let (cluster, _storage) = start(Kind::Nfs);
+    assert!(!failover_leaves_a_wrong_disk(&cluster));
+}
+
 fn gateway_follows_each_change_of_the_pair(kind: Kind) {
     let (cluster, storage) = start(kind);
     let (guest, boot) = boot(&cluster);
@@ -110,4 +141,18 @@ fn pair_ends_if_its_secondary_cannot_undo(kind: Kind) {
     storage.cut_off(&[&secondary_now]).unwrap();
     cluster.wait_protected_by(&secondary, &cluster.third_node(&owner, &secondary_now));
     check_guest(&guest, &boot);
+}
+
+fn vm_starts_while_its_secondary_becomes_the_gateway(kind: Kind) {
+    let (cluster, _storage) = start(kind);
+    let (guest, mut boot) = boot(&cluster);
+    for _ in 0..3 {
+        wait_protected(&cluster, "n3");
+        for line in ["vm stop web --force", "vm start web --wait"] {
+            let _ = cluster.run("n3", line).code(exit::OK);
+        }
+        boot = guest.wait_reboot(&boot, SETTLE);
+    }
+    let events = cluster.run("n3", "events").out;
+    assert!(!events.contains("could not be started"), "{events}");
 }

@@ -36,18 +36,27 @@ impl ReplicaConnector for VolumeConnector {
         let storage = self.storage.clone();
         // It may have grown since it came into use.
         let size = storage.state().volumes.get(&self.volume).map_or(self.size, |volume| volume.stored_bytes());
-        let claim = ReplicaClaim::new(self.volume, replica, self.generation, storage.inner.me, size);
-        let claim = ReplicaClaim { gateway: self.gateway(replica), ..claim };
-        let epoch = self.epoch;
+        let Self { volume, generation, epoch, .. } = *self;
+        let new_claim = move |storage: &NodeStorage| {
+            let claim = ReplicaClaim::new(volume, replica, generation, storage.inner.me, size);
+            ReplicaClaim { gateway: storage.gateway_generation(volume, replica), ..claim }
+        };
+        let mut claim = new_claim(&storage);
         Box::pin(async move {
-            let opening = tokio::time::timeout(Duration::from_millis(OPEN_MS_MAX), storage.connect(claim, epoch));
-            let opened = opening.await.map_err(|_| ReplicaConnectError::Timeout(OPEN_MS_MAX))?;
-            Ok(opened?)
+            loop {
+                let opening = tokio::time::timeout(Duration::from_millis(OPEN_MS_MAX), storage.connect(claim, epoch));
+                let opened = opening.await.unwrap_or(Err(ReplicaConnectError::Timeout(OPEN_MS_MAX)));
+                // A lockstep VM gets its secondary, and with it another gateway, while it starts.
+                if opened.is_ok() || storage.gateway_generation(volume, replica) == claim.gateway {
+                    return Ok(opened?);
+                }
+                claim = new_claim(&storage);
+            }
         })
     }
 
     fn gateway(&self, replica: ReplicaId) -> Option<Generation> {
-        self.storage.state().volumes.get(&self.volume)?.gateway_generation(replica)
+        self.storage.gateway_generation(self.volume, replica)
     }
 
     fn propose_change(&self, change: InSyncSetChange) -> BoxFuture<'static, ()> {
@@ -105,6 +114,10 @@ impl ReplicaConnector for VolumeConnector {
 }
 
 impl NodeStorage {
+    fn gateway_generation(&self, volume: VolumeId, replica: ReplicaId) -> Option<Generation> {
+        self.state().volumes.get(&volume)?.gateway_generation(replica)
+    }
+
     async fn connect(
         &self,
         claim: ReplicaClaim,

@@ -97,7 +97,8 @@ impl DriveServer {
             // The machine forgets them when it loads its state.
             template.to_vec()
         } else {
-            if !drive.wait_for_volume().await {
+            // It is stopped if this volume, or another, cannot be opened.
+            if self.stop.run_until_cancelled(drive.wait_for_volume()).await != Some(true) {
                 return;
             }
             match prepare(&mut drive, &template, is_variable_store).await {

@@ -313,3 +313,15 @@ fn new_volume_has_no_handover() {
     assert!(find_handover(other, 1, &[of(None), of(None)]).is_some(), "older versions go by the order");
     assert!(find_handover(other, 1, &[of(None)]).is_none());
 }
+
+#[tokio::test]
+async fn drives_shut_down_although_the_firmware_never_got_its_volume() {
+    let (drives, _node, _guards) = one_disk();
+    let firmware = AttachedDisk { volume: VolumeId(2), role: DiskRole::Firmware };
+    let (attached, drive, server, _qemu) = drives.prepare(&firmware, "web".into()).unwrap();
+    let (ready, _waiting) = oneshot::channel();
+    drives.tasks.spawn(server.serve_firmware(drive, Bytes::new(), false, false, ready));
+    drives.state().drives.push(attached);
+
+    tokio::time::timeout(Duration::from_secs(30), drives.shutdown()).await.expect("it does not hang");
+}
