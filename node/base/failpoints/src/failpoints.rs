@@ -60,7 +60,7 @@ pub enum Failpoint {
     Announce,
     /// Owner: skips the middle page of an epoch, once: see [`once`].
     SkipPage,
-    /// Owner: drops its trace for the secondary's retained memory, and allows no time for sampling; once: see [`once`].
+    /// Owner: forgets what the secondary's retained memory lacks, and allows no time for sampling; once: see [`once`].
     ForgetTrace,
     /// Owner in lockstep: the secondary's standby has the devices that the guest is to have, and nothing else has been
     /// done.

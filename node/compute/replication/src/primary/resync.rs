@@ -161,8 +161,11 @@ impl PrimarySession {
         pages: &mut PageSet,
     ) -> Result<bool> {
         let mut deadline = Instant::now();
-        // Always true, except in the test that simulates an incomplete trace.
-        if !failpoints::once(Failpoint::ForgetTrace) {
+        if failpoints::once(Failpoint::ForgetTrace) {
+            // This copy may have begun while the secondary was still down. Its reader then knows what the trace does.
+            let mut forgotten = PageSet::empty(self.header.pages);
+            self.guest.scan(reader, &mut forgotten).await.map_err(ReplicationError::Tracking)?;
+        } else {
             trace.add_unconfirmed_to(pages);
             deadline += SPOT_CHECK_TIME;
         }
