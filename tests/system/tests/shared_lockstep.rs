@@ -32,6 +32,8 @@ fn fail_over(cluster: &TestCluster, guest: &TestGuestClient, boot: &str) {
     guest.wait_disk_progress(SETTLE);
     cluster.kill(&owner);
     cluster.wait_running_on(&secondary);
+    let next_secondary = cluster.wait_vm(&secondary, "the next secondary", |vm| vm.secondary.is_some()).secondary;
+    assert_ne!(next_secondary.unwrap().node, owner, "protection waits for a host that is dead");
     check_guest(guest, boot);
     cluster.start_node(&owner);
     cluster.wait_healthy();

@@ -48,7 +48,7 @@ impl FormerLockstepPeers {
     }
 
     /// The node that `vm` has lost, unless it is protected, or being copied there.
-    fn lost_peer(&self, state: &ClusterState, vm: VmId) -> Option<NodeId> {
+    pub(crate) fn lost_peer(&self, state: &ClusterState, vm: VmId) -> Option<NodeId> {
         let vm = state.vms.get(&vm)?;
         let (nodes, _) = self.last_pairs.get(&vm.id)?;
         let owner = vm.phase.owner()?.node;

@@ -64,6 +64,9 @@ struct LockstepPairingAttempts {
     not_before: Option<Instant>,
     /// The secondary of the last pair that ended.
     avoid: Option<NodeId>,
+    /// The node that has dropped out of the last pair. After a failover that is the old primary, which still counts as alive
+    /// for some seconds, above all to a new leader.
+    lost_peer: Option<NodeId>,
     /// Number of times that a node was chosen for its retained memory since the last steady pair.
     rejoins: u32,
     /// The last time at which a user asked for protection.
@@ -180,6 +183,7 @@ pub(crate) async fn run(daemon: &dyn LeaderContext) {
         for vm in state.vms.values().filter(|vm| vm.protection == Protection::Lockstep) {
             let tried = attempts.entry(vm.id).or_default();
             tried.update(vm, now);
+            tried.lost_peer = former_peers.lost_peer(&state, vm.id);
 
             // A node with retained memory is tried regardless of the backoff.
             let former = returned.get(&vm.id).copied();
@@ -237,7 +241,7 @@ async fn find_secondary(
     if !is_due || !needs_secondary {
         return;
     }
-    if propose_secondary(daemon, state, vm, tried.avoid, former, replace).await {
+    if propose_secondary(daemon, state, vm, tried, former, replace).await {
         return;
     }
 
@@ -325,7 +329,7 @@ async fn propose_secondary(
     daemon: &dyn LeaderContext,
     state: &ClusterState,
     vm: &Vm,
-    avoid: Option<NodeId>,
+    tried: &LockstepPairingAttempts,
     former: Option<FormerLockstepPeer>,
     replace: Option<ReplaceSecondaryReason>,
 ) -> bool {
@@ -348,8 +352,9 @@ async fn propose_secondary(
     // The node that the user prefers comes first, the one that failed last comes at the end.
     candidates.sort_by_key(|node| {
         let is_second_choice = vm.lockstep_policy.preferred_secondary.is_some_and(|preferred| preferred != node.id);
-        let has_failed_last = avoid == Some(node.id);
-        (is_second_choice, has_failed_last)
+        let has_failed_last = tried.avoid == Some(node.id);
+        let may_be_dead = tried.lost_peer == Some(node.id);
+        (is_second_choice, has_failed_last, may_be_dead)
     });
     for node in candidates {
         if let Some(why) = daemon.secondary_blocker(state, vm, node, &health).await {
