@@ -405,7 +405,8 @@ impl<'a> VmScheduler<'a> {
         };
         nodes.filter(is_suitable).map(move |node| NodeRank {
             // What a host lacked when its daemon started, such as a bridge, is no blocker: it may have that by now.
-            missing_capabilities: missing_capabilities(guest.spec, node),
+            missing_capabilities: missing_capabilities(guest.spec, node)
+                + usize::from(self.state.lacks_storage_path(guest.spec, node.id)),
             other_firmware: last_host.is_some_and(|last_host| firmware(last_host) != firmware(node)),
             // Its secondary has the guest's memory already, so the two nodes only swap roles.
             needs_copy: !self.swaps_roles(guest, node.id),

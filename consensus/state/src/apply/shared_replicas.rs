@@ -5,6 +5,7 @@ use alloc::collections::BTreeSet;
 use crate::{
     ClusterState,
     id::{NodeId, PoolId, ReplicaId},
+    vm::VmSpec,
     volume::{Pool, Volume},
 };
 
@@ -53,6 +54,13 @@ impl ClusterState {
     pub(super) fn reaches_shared_replicas(&self, volume: &Volume, node: NodeId) -> bool {
         let mut pools = volume.replicas.values().filter_map(|replica| self.pools.get(&replica.pool));
         pools.all(|pool| !pool.unreachable_from.contains(&node))
+    }
+
+    /// True if such a VM would have to use a shared pool through another host while it runs on `node`.
+    #[must_use]
+    pub fn lacks_storage_path(&self, spec: &VmSpec, node: NodeId) -> bool {
+        let mut volumes = spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume));
+        volumes.any(|volume| !self.reaches_shared_replicas(volume, node))
     }
 
     /// The node that serves a replica: the one that has it, or its gateway.

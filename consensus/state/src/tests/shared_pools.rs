@@ -1,7 +1,7 @@
 //! Shared pools, and the choice of gateways.
 
 use super::{ha_restart::restart, *};
-use crate::{outage_event_dedup::NodeOrQuorumChange, shared_pool::Gateway};
+use crate::{outage_event_dedup::NodeOrQuorumChange, placement::VmScheduler, shared_pool::Gateway};
 
 const CEPH: PoolId = PoolId(1);
 
@@ -104,6 +104,21 @@ fn host_without_a_path_gets_a_stand_in() {
     cluster.accept(N1, path(false));
     assert_eq!(node_and_generation(&cluster), (N1, 5));
     assert!(gateway(&cluster).expects_release);
+}
+
+#[test]
+fn host_without_a_path_is_the_last_choice_for_a_vm() {
+    let mut cluster = web_on_ceph();
+    for node in [N2, N3] {
+        let host = HostCapabilities { qemu: "QEMU emulator version 10.0.2".into(), ..HostCapabilities::default() };
+        cluster.accept(node, start_with(node, SECOND_RUN, host.with_level(LEVEL)));
+    }
+    let targets = |cluster: &ClusterStateFixture| {
+        VmScheduler::new(&cluster.state, BTreeSet::new()).ranked(cluster.web().into(), Some(N1))
+    };
+    assert_eq!(targets(&cluster), [N2, N3]);
+    cluster.accept(N2, path(true));
+    assert_eq!(targets(&cluster), [N3, N2]);
 }
 
 #[test]

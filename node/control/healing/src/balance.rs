@@ -313,13 +313,14 @@ impl<'a> Balancer<'a> {
         has_left && is_recent && last.automatic_reason.is_none() && !self.state.operations.values().any(is_its_drain)
     }
 
-    /// True if the VM would lose neither its network, nor its protection, nor its spread over racks, and its volumes
-    /// fit.
+    /// True if the VM would keep its network, its path to shared storage, its protection and its spread over racks, and
+    /// its volumes fit.
     fn is_acceptable(&self, vm: &Vm, to: &Node, rack_conflicts_max: usize) -> bool {
         self.usage.contains_key(&to.id)
             && !self.avoided.contains(&to.id)
             && !self.refused.contains(&(vm.id, to.id))
             && to.lost_uplink_of(&vm.spec).is_none()
+            && !self.state.lacks_storage_path(&vm.spec, to.id)
             && (!vm.has_synced_secondary() || self.state.can_migrate_protected(vm, to.id))
             && self.scheduler.rack_conflicts(vm.into(), to) <= rack_conflicts_max
             && (self.mode == BalanceMode::Requested || !is_backing_off(self.state, self.seen, vm))

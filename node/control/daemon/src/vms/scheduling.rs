@@ -42,11 +42,12 @@ pub(crate) fn initial_home(
     preferred: NodeId,
 ) -> Result<NodeId, ApiError> {
     let scheduler = VmScheduler::new(state, down);
-    // The preferred node must also keep the VM out of racks that it should avoid, and have its uplinks.
+    // The preferred node must also keep the VM out of racks that it should avoid, and reach its networks and storage.
     let suits = |node: &Node| {
         scheduler.blockers(guest, node).is_empty()
             && scheduler.rack_conflicts(guest, node) == 0
             && node.lost_uplink_of(guest.spec).is_none()
+            && !state.lacks_storage_path(guest.spec, node.id)
     };
     if state.nodes.get(&preferred).is_some_and(suits) {
         return Ok(preferred);
