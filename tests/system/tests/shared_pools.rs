@@ -97,7 +97,9 @@ fn host_without_a_path_to_the_storage_keeps_its_guest_running(kind: Kind) {
     let pools: Value = cluster.run("n2", "pool list").json();
     assert_eq!(pools[0]["state"], "ready");
     assert!(pools[0]["why"].as_str().unwrap().contains("n1 cannot use it"), "{pools}");
-    assert!(cluster.run("n2", "cluster status").out.contains("pool shared cannot be reached from n1"));
+    for command in ["cluster status", "vm why web"] {
+        assert!(cluster.run("n2", command).out.contains("pool shared cannot be reached from n1"), "{command}");
+    }
     let dir = tempfile::tempdir().unwrap();
     let _: Value = cluster.run("n1", "volume create other --size 4M --pool shared").json();
     let _ = cluster.run("n1", &format!("volume export other --to {}/other", dir.path().display())).code(exit::OK);
@@ -114,8 +116,10 @@ fn guest_pauses_while_the_storage_is_down_or_full(kind: Kind) {
 
     storage.set_down(true).unwrap();
     wait_paused(&cluster);
-    let status = cluster.run("n2", "cluster status");
-    assert!(status.out.contains("pool shared cannot be used"), "{}", status.out);
+    for command in ["cluster status", "vm why web"] {
+        let report = cluster.run("n2", command).out;
+        assert!(report.contains("pool shared cannot be used"), "{report}");
+    }
     // Other pools work meanwhile.
     cluster.add_pools();
     cluster.create_volume("local", "8M", &["n1", "n2"]);

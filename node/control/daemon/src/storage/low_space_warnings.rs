@@ -13,6 +13,7 @@ use pollux_state::{
     frozen_reason_texts::NEARLY_FULL,
     id::{NodeId, PoolId, ReplicaId, VmId},
     shared_pool::SharedStorage,
+    vm::Vm,
     volume::{Pool, Volume},
 };
 
@@ -54,6 +55,23 @@ pub(crate) fn failed_pool_problems(state: &ClusterState, reports: &[PoolUsage]) 
             Problem::new(ProblemCode::PoolFailed, format!("pool {place} cannot be used: {why}"), hint).pools([place]),
         );
     }
+    problems
+}
+
+/// The problems of pools that affect a VM: a shared one that its host cannot use, and one that stops it when it is full.
+pub(crate) fn pool_problems_of_vm(state: &ClusterState, vm: &Vm, reports: &[PoolUsage]) -> Vec<Problem> {
+    let volumes = vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume));
+    let pools: BTreeSet<PoolId> =
+        volumes.flat_map(|volume| volume.replicas.values().map(|replica| replica.pool)).collect();
+    let is_unusable = |report: &&PoolUsage| {
+        let pool = state.pools.get(&report.pool).filter(|pool| pool.is_shared() && pools.contains(&pool.id));
+        pool.is_some_and(|pool| report.space.is_err() || pool.unreachable_from.contains(&vm.location()))
+    };
+    let unusable: Vec<PoolUsage> = reports.iter().filter(is_unusable).cloned().collect();
+
+    let mut problems = capacity_problems(state, &space_by_pool(reports));
+    problems.retain(|problem| problem.subjects.vms.contains(&vm.spec.name));
+    problems.extend(failed_pool_problems(state, &unusable));
     problems
 }
 

@@ -51,7 +51,7 @@ use crate::{
 pub(crate) use abandon_lost_data::{DataLossPlan, DataLossStep, only_on, plan_data_loss};
 pub(crate) use job_created_volumes::{delete_volumes, discard_volumes, wait_for_replicas};
 pub(crate) use live_status::local_volume_status;
-pub(crate) use low_space_warnings::{capacity_problems, failed_pool_problems, space_by_pool};
+pub(crate) use low_space_warnings::{capacity_problems, failed_pool_problems, pool_problems_of_vm, space_by_pool};
 pub(crate) use metrics_collector::collect_metrics;
 pub(crate) use migration_plan::{StorageMigrationOptions, plan, plan_for_secondary};
 pub(crate) use pool_paths::report_pool_paths;

@@ -1,6 +1,7 @@
 //! A VM's current status, and the explanation of its placement.
 
 use pollux_api::{ApiError, EventView, PlacementExplanationView, Problem, RECENT_EVENTS_MAX, VmView};
+use pollux_pools::PoolUsage;
 use pollux_state::{ClusterState, vm::Vm};
 
 use crate::{
@@ -43,7 +44,7 @@ impl VmService {
             pollux_http::blocking(move || crate::healing::status::healing_status(&planned, &seen).tasks).await?;
         healing.retain(|task| task.vm.as_ref() == Some(&vm.spec.name));
 
-        let mut troubles = vm_problems(&state, vm, &down, &storage::PoolReports::new(&pools));
+        let mut troubles = vm_problems(&state, vm, &down, &pools);
         if let Some(owner) = vm.phase.owner()
             && !vm.spec.disks.is_empty()
         {
@@ -79,11 +80,16 @@ impl VmService {
     }
 }
 
-/// The problems of a VM, of its volumes and of its host that the caller may see.
-fn vm_problems(state: &ClusterState, vm: &Vm, down: &DownNodes, pools: &storage::PoolReports<'_>) -> Vec<Problem> {
+/// The problems of a VM, of its volumes, of their pools and of its host that the caller may see.
+fn vm_problems(state: &ClusterState, vm: &Vm, down: &DownNodes, reports: &[PoolUsage]) -> Vec<Problem> {
+    let pools = &storage::PoolReports::new(reports);
     let volumes = vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume));
     let mut problems: Vec<Problem> =
         volumes.filter_map(|volume| storage::volume_problem(state, volume, down, pools)).collect();
+    // Their advice may name any volume in the pool.
+    if visibility::everything() {
+        problems.extend(storage::pool_problems_of_vm(state, vm, reports));
+    }
 
     // A host that is down or has an injected fault is the cause to report. Gaps in protection matter only otherwise.
     if let Some(of_host) = lost_host(state, vm, down).or_else(|| on_faulty_host(state, vm, down)) {
