@@ -13,6 +13,7 @@ mod session;
 mod sidecars;
 
 use std::{
+    fs,
     io::{self, Read as _, Write as _},
     os::{fd::AsFd as _, unix::net::UnixStream},
     process::ExitCode,
@@ -28,6 +29,9 @@ use zerocopy::IntoBytes as _;
 
 use self::{image_io::ImageIo, session::Session};
 use crate::control_protocol::{self, MessageHeader};
+
+/// As for QEMU, so that the larger of the two is killed.
+const OOM_SCORE_ABOVE_DAEMON: i32 = 500;
 
 /// Serves an [`crate::RbdWorker`] until that is gone. Returns only if it cannot start.
 #[must_use]
@@ -47,6 +51,8 @@ pub fn run_worker() -> ExitCode {
 }
 
 fn serve() -> io::Result<()> {
+    // A container may forbid it.
+    let _ = raise_oom_score();
     // A core dump would contain the key and the guest's data.
     set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
     let control = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
@@ -64,6 +70,14 @@ fn serve() -> io::Result<()> {
 
     retry_on_intr(|| poll(&mut [PollFd::new(&control, PollFlags::RDHUP)], None))?;
     Ok(())
+}
+
+/// The systemd unit exempts the daemon from the OOM killer. A worker is replaced without harm to its guest, so one that has
+/// grown large should be killed before a guest is.
+fn raise_oom_score() -> io::Result<()> {
+    const PATH: &str = "/proc/self/oom_score_adj";
+    let inherited: i32 = fs::read_to_string(PATH)?.trim().parse().map_err(io::Error::other)?;
+    fs::write(PATH, (inherited + OOM_SCORE_ABOVE_DAEMON).min(1000).to_string())
 }
 
 fn serve_control(mut socket: UnixStream, session: &mut Session) -> io::Result<()> {

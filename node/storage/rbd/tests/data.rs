@@ -1,6 +1,6 @@
 //! An image and its sidecars hold what was written to them.
 
-use std::future::poll_fn;
+use std::{fs, future::poll_fn};
 
 use bytes::Bytes;
 use pollux_disk::{BlockBackend as _, DiskError, DiskOp, DiskOpTag, ReadSegment, SidecarKind, perform};
@@ -191,4 +191,14 @@ async fn image_grows_while_nobody_takes_the_replies() {
     let _ = futures::poll!(poll_fn(|cx| gateway.replica.poll(cx, &mut Vec::new())));
 
     tokio::time::timeout(TIMEOUT, gateway.control.grow(2 * SIZE)).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph: deploy/test --all"]
+async fn worker_does_not_inherit_the_exemption_from_the_oom_killer() {
+    let ceph = TestCeph::start().await;
+    let worker = ceph.worker().await;
+    let oom_score =
+        |pid: u32| fs::read_to_string(format!("/proc/{pid}/oom_score_adj")).unwrap().trim().parse::<i32>().unwrap();
+    assert_eq!(oom_score(worker.pid()), (oom_score(std::process::id()) + 500).min(1000));
 }
