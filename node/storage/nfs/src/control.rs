@@ -19,6 +19,15 @@ use crate::{
     wire::status::NfsStatus,
 };
 
+/// The refusals of a release that meets the next gateway's takeover.
+const SUPERSEDED: [NfsStatus; 5] = [
+    NfsStatus::BADSESSION,
+    NfsStatus::STALE_CLIENTID,
+    NfsStatus::CLIENTID_BUSY,
+    NfsStatus::EXPIRED,
+    NfsStatus::BAD_STATEID,
+];
+
 /// The sidecars, the size and the session of an open replica. Dropping the future of a request ends the session.
 #[derive(Debug)]
 pub struct NfsControl {
@@ -148,8 +157,7 @@ impl NfsControl {
         };
         // The next gateway does not wait for this, and may have ended the session already.
         let is_over = |error: &NfsError| {
-            *error == NfsError::SessionLost
-                || matches!(error.status(), Some(NfsStatus::BADSESSION | NfsStatus::STALE_CLIENTID))
+            *error == NfsError::SessionLost || error.status().is_some_and(|status| SUPERSEDED.contains(&status))
         };
         releasing.await.or_else(|error| if is_over(&error) { Ok(()) } else { Err(error) })
     }

@@ -23,6 +23,8 @@ use crate::{
 /// The wait before a request is repeated that the server has put off. It doubles each time.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(5);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
+/// The old incarnation's end takes two requests, and each can make one attempt at a new one fail.
+const CREATE_RETRIES: usize = 2;
 
 #[derive(Debug)]
 pub(crate) struct Session {
@@ -51,13 +53,15 @@ struct Slot {
 impl Session {
     /// Presents a new incarnation of the client `owner`. The server waits for the old one's requests in progress.
     pub(crate) async fn create(connection: Arc<Connection>, owner: &str) -> Result<Self, NfsError> {
-        match Self::create_once(Arc::clone(&connection), owner).await {
-            // The old incarnation has had itself destroyed meanwhile, and Ganesha drops the new one with it.
-            Err(error) if error.status() == Some(NfsStatus::STALE_CLIENTID) => {
-                Self::create_once(connection, owner).await
+        for _ in 0..CREATE_RETRIES {
+            match Self::create_once(Arc::clone(&connection), owner).await {
+                // Ganesha gives these if the old incarnation has itself destroyed at the same time, as one does whose
+                // gateway hands over.
+                Err(error) if matches!(error.status(), Some(NfsStatus::STALE_CLIENTID | NfsStatus::SERVERFAULT)) => {}
+                created => return created,
             }
-            created => created,
         }
+        Self::create_once(connection, owner).await
     }
 
     async fn create_once(connection: Arc<Connection>, owner: &str) -> Result<Self, NfsError> {

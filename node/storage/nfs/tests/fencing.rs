@@ -130,6 +130,27 @@ async fn newest_of_racing_gateways_gets_the_replica_on_nfs() {
 }
 
 #[tokio::test]
+async fn takeover_succeeds_while_the_former_gateway_releases_the_replica() {
+    let _server = TestServer::start().await;
+    let hosts = [client(1), client(2)];
+    let mut rng = fastrand::Rng::with_seed(1);
+    let mut old = Gateway::try_open(&hosts[0], 1).await.unwrap();
+    for (generation, host) in (2..500).zip(hosts.iter().rev().cycle()) {
+        let releasing = async {
+            // These requests shift the release against the steps of the takeover.
+            for _ in 0..rng.u32(..4) {
+                let _ = old.write(b'A').await;
+            }
+            old.control.release().await
+        };
+        let (released, new) = tokio::join!(releasing, Gateway::try_open(host, generation));
+        released.unwrap();
+        old = new.unwrap();
+        old.write(b'B').await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn takeover_of_one_replica_spares_hundreds_on_the_same_connections() {
     let server = TestServer::start().await;
     let host = client(1);

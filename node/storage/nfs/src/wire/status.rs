@@ -58,6 +58,7 @@ statuses! {
     OP_ILLEGAL = 10044, "unknown operation";
     ADMIN_REVOKED = 10047, "an administrator has revoked the open file";
     BADSESSION = 10052, "the server has ended this session";
+    CLIENTID_BUSY = 10074, "the client still has a session or an open file";
 }
 
 impl NfsStatus {
