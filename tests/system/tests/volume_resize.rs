@@ -20,6 +20,8 @@ fn a_guest_sees_its_disk_grow() {
 
     // Not a whole number of blocks, and twice.
     for (size, sectors) in [("20481K", 40962), ("40M", 81920)] {
+        // The request reaches a daemon that is still starting.
+        cluster.restart_keeping_guests("n2");
         let grown: Value = cluster.pollux("n2", &["volume", "grow", "logs", "--size", size]).json();
         assert_eq!(grown["size_bytes"], sectors * 512, "{grown}");
         assert_eq!(sizes(), format!("32768 {sectors}"));
@@ -28,6 +30,9 @@ fn a_guest_sees_its_disk_grow() {
     assert_eq!(guest.boot_id(), boot);
 
     // The new size holds after a migration and on every replica.
+    for volume in ["data", "logs"] {
+        cluster.wait_in_sync("n1", volume, &["n1", "n2"]);
+    }
     cluster.migrate("n1", "n2");
     assert_eq!(sizes(), "32768 81920");
     let there = "for at in 3 39; do dd if=/dev/vdb bs=1M skip=$at count=1 2>/dev/null | head -c 3; done";

@@ -1,14 +1,20 @@
 //! The parts of the daemon that run this node's guests and replicas.
 
-use std::sync::{Arc, OnceLock};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use pollux_agent::{VmActorRegistry, platform::HostHypervisorBackend};
 use pollux_api::{ApiError, ErrorCode};
 use pollux_http::caller::inherit_caller;
 use pollux_pools::NodeStorage;
-use tokio::sync::SetOnce;
+use tokio::{sync::SetOnce, time::timeout};
 
 use crate::job_boundary::contain_job;
+
+/// The longest wait for a daemon that is still starting.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// This node's hypervisor, VMs and volumes. The last two are set once this daemon's incarnation has committed.
 pub(crate) struct LocalRuntime {
@@ -36,6 +42,13 @@ impl LocalRuntime {
     /// The volumes of this node, which also run the tasks that outlive a request. Fails while the daemon is starting.
     pub(crate) fn require_volumes(&self) -> Result<&NodeStorage, ApiError> {
         self.volumes().ok_or_else(|| self.starting_error())
+    }
+
+    /// The same, but gives a daemon that is starting some seconds to finish.
+    pub(crate) async fn wait_for_volumes(&self) -> Result<&NodeStorage, ApiError> {
+        // A node counts as alive a moment before it manages its storage, and then its VMs.
+        let _ = timeout(STARTUP_TIMEOUT, self.vms.wait()).await;
+        self.require_volumes()
     }
 
     /// The VMs of this node. Fails while the daemon is starting.

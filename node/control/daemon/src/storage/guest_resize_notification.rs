@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pollux_pools::NodeStorage;
 use pollux_state::id::VolumeId;
 use tokio::time::{sleep, timeout};
 
@@ -15,8 +16,7 @@ const RETRY: Duration = Duration::from_secs(1);
 pub(super) const PENDING_MESSAGE: &str = "the guest does not see the new size yet; this node retries for ten minutes";
 
 /// True if the guest has the new size by now, or does not run.
-pub(super) async fn notify_guest(service: &VolumeService, volume: VolumeId) -> bool {
-    let Some(volumes) = service.local.volumes() else { return false };
+pub(super) async fn notify_guest(service: &VolumeService, volumes: &NodeStorage, volume: VolumeId) -> bool {
     let service = service.clone();
     let retrying = timeout(RETRY_TIMEOUT, Box::pin(retry_until_notified(service, volume)));
 

@@ -143,10 +143,12 @@ impl VolumeService {
         // The file system of each pool must support a file of this size. Free space is not checked.
         pools::check_size(self, &pools, size).await?;
 
+        // They run the task that tells the guest.
+        let volumes = self.local.wait_for_volumes().await?;
         let id = volume.id;
         self.cluster.propose(VolumeCommand::GrowVolume { volume: id, size }.into()).await?;
         // The volume has grown either way. If a running guest has not been told yet, the user only gets a note.
-        let is_seen = guest_resize_notification::notify_guest(self, id).await;
+        let is_seen = guest_resize_notification::notify_guest(self, volumes, id).await;
 
         let mut view = self.volume(name).await?;
         if !is_seen {

@@ -23,8 +23,6 @@ use crate::{
     services::VolumeService,
 };
 
-/// The longest wait for a daemon that is still starting.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for examining and marking a directory, or for formatting a device, in milliseconds.
 const CLAIM_TIMEOUT_MS: u64 = 20_000;
 
@@ -83,9 +81,7 @@ pub(crate) async fn add_local_pool(
     name: String,
     path: String,
 ) -> Result<(PoolId, u64), ApiError> {
-    // A node counts as alive a moment before it manages its storage, and then its VMs.
-    let _ = tokio::time::timeout(STARTUP_TIMEOUT, service.local.vms.wait()).await;
-    let volumes = service.local.require_volumes()?.clone();
+    let volumes = service.local.wait_for_volumes().await?.clone();
 
     // This brings the state up to date. Without a quorum the local state will do, since the log checks again.
     if let Err(error) = service.cluster.consensus.linearizable_read(Duration::from_millis(READ_MS_MAX)).await {
