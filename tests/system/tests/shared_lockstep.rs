@@ -1,12 +1,17 @@
 //! Lockstep with a single copy of the disk, in a shared pool (safety rule 13).
 
+use std::time::{Duration, Instant};
+
 use pollux_failpoints::safeguard_switches::DisableableSafeguard;
-use pollux_system_tests::{SETTLE, TestCluster, TestGuestClient, exit};
+use pollux_system_tests::{Failpoint, FailpointGuard, SETTLE, TestCluster, TestGuestClient, exit, wait_for};
 use serde_json::Value;
 
 use crate::shared_storage::{
-    BLOCKS, Kind, Storage, assert_blocklisted, boot, check_guest, on_both_kinds, start, wait_gateway,
+    BLOCKS, Kind, OUTAGE_TIMEOUT, Storage, assert_blocklisted, boot, check_guest, on_both_kinds, start, wait_gateway,
 };
+
+/// A little more than the time for which a failed resume is retried, unless the storage is the cause.
+const RESUME_RETRY_TIME: Duration = Duration::from_secs(25);
 
 on_both_kinds! {
     #[ignore = "slow: deploy/test --all"]
@@ -17,6 +22,10 @@ on_both_kinds! {
     pair_ends_if_its_secondary_cannot_undo,
     #[ignore = "slow: deploy/test --all"]
     vm_starts_while_its_secondary_becomes_the_gateway,
+    #[ignore = "slow: deploy/test --all"]
+    guest_survives_a_failover_while_the_storage_is_down,
+    #[ignore = "slow: deploy/test --all"]
+    guest_survives_the_loss_of_its_new_gateway_in_a_role_swap,
 }
 
 /// Waits for lockstep, and returns the primary and the secondary.
@@ -157,4 +166,42 @@ fn vm_starts_while_its_secondary_becomes_the_gateway(kind: Kind) {
     }
     let events = cluster.run("n3", "events").out;
     assert!(!events.contains("could not be started"), "{events}");
+}
+
+fn guest_survives_a_failover_while_the_storage_is_down(kind: Kind) {
+    let (cluster, mut storage) = start(kind);
+    let (guest, boot) = boot(&cluster);
+    let (owner, secondary) = wait_protected(&cluster, "n3");
+    // As the next secondary and gateway, it would have to wait out the grace period of an NFS server.
+    let third = cluster.third_node(&owner, &secondary);
+    let _ = cluster.run("n3", &format!("node drain {third}")).code(exit::OK);
+
+    storage.set_down(true).unwrap();
+    cluster.kill(&owner);
+    let attempts = || cluster.host(&secondary).log_tail(usize::MAX).matches("cannot resume the guest").count();
+    let began = Instant::now();
+    let mut attempts_in_time = 0;
+    wait_for("an attempt after the time that other causes get", 3 * RESUME_RETRY_TIME, || {
+        if began.elapsed() < RESUME_RETRY_TIME {
+            attempts_in_time = attempts();
+        }
+        if attempts() > attempts_in_time + 1 { Ok(()) } else { Err(format!("{attempts_in_time} attempts")) }
+    });
+    storage.set_down(false).unwrap();
+    guest.hello_within(OUTAGE_TIMEOUT);
+    check_guest(&guest, &boot);
+}
+
+fn guest_survives_the_loss_of_its_new_gateway_in_a_role_swap(kind: Kind) {
+    let (cluster, _storage) = start(kind);
+    let (guest, boot) = boot(&cluster);
+    let (owner, secondary) = wait_protected(&cluster, "n3");
+
+    let resuming = FailpointGuard::arm(&cluster, &secondary, Failpoint::Resume);
+    let _ = cluster.run(&secondary, &format!("vm migrate web --to {secondary} --detach")).code(exit::OK);
+    resuming.wait_reached();
+    cluster.kill(&owner);
+    drop(resuming);
+    guest.hello_within(OUTAGE_TIMEOUT);
+    check_guest(&guest, &boot);
 }

@@ -87,6 +87,7 @@ async fn granted_before_a_suspension(clock: DaemonUptimeClock) -> Effects {
         takeover: None,
         secondary_may_end_pair: true,
         target_may_resume: true,
+        has_shared_volume: false,
         owner_incarnation: None,
     };
     let asked = core.on(clock.now(), VmEvent::ViewUpdated(VmReplicatedState { index: 100, vm: Some(seen) }));

@@ -26,7 +26,10 @@ pub enum GuestResumeError {
     /// It has not executed anything with an effect, and its gate is closed.
     #[error("{0}")]
     StillPaused(ReplicatedGuestError),
-    /// The same, and its machine has ended.
+    /// The same, while the shared storage of one of its volumes is down or full.
+    #[error("{0}")]
+    StorageUnavailable(ReplicatedGuestError),
+    /// Like [`Self::StillPaused`], and its machine has ended.
     #[error("{0}")]
     Ended(ReplicatedGuestError),
     /// It may have executed something.

@@ -372,6 +372,10 @@ async fn resume(guest: &dyn Guest, generation: Generation, proof: Option<VmEffec
             tracing::warn!(%why, "cannot resume the guest");
             VmEvent::NotResumed(why.to_string())
         }
+        Err(GuestResumeError::StorageUnavailable(why)) => {
+            tracing::warn!(%why, "cannot resume the guest until its storage is back");
+            VmEvent::StorageUnavailable(why.to_string())
+        }
         Err(GuestResumeError::Ended(why)) => {
             tracing::warn!(%why, "the machine exited before the guest ran");
             VmEvent::NeverRan(why.to_string())

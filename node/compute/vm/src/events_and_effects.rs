@@ -85,6 +85,8 @@ pub enum VmEvent {
     /// After [`VmEffect::Resume`]: the guest does not run, and certainly has not executed anything. It can be tried
     /// again.
     NotResumed(String),
+    /// Like [`Self::NotResumed`], while the shared storage of one of its volumes is down or full.
+    StorageUnavailable(String),
     /// After [`VmEffect::Resume`]: the machine has exited, and the guest definitely executed nothing.
     NeverRan(String),
     /// After [`VmEffect::Resume`]: the guest may have executed something, and the machine has exited.

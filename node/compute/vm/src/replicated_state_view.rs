@@ -66,6 +66,8 @@ pub struct VmRecordForActor {
     pub secondary_may_end_pair: bool,
     /// True if a guest that was rescued on its migration's target may resume there.
     pub target_may_resume: bool,
+    /// True if one of its volumes is in a shared pool. In lockstep, its secondary is then the gateway.
+    pub has_shared_volume: bool,
     /// The newest incarnation of the daemon of its owner's node.
     pub owner_incarnation: Option<Incarnation>,
 }
@@ -89,6 +91,7 @@ fn record_of(state: &ClusterState, vm: &Vm) -> VmRecordForActor {
         let OperationKind::Migrate { options, .. } = operation.kind else { return None };
         Some(options)
     });
+    let mut volumes = vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume));
     let owner_node = vm.phase.owner().and_then(|owner| state.nodes.get(&owner.node));
 
     // To the core, a shutdown of the hosts that the guest needs looks like an ordinary stop (safety rule 35).
@@ -127,6 +130,7 @@ fn record_of(state: &ClusterState, vm: &Vm) -> VmRecordForActor {
         // Such a secondary waits for the owner first, and waits afresh if the owner's daemon restarts.
         owner_incarnation: owner_node.map(|node| node.incarnation),
         target_may_resume: state.level >= CRASH_RESCUE_SINCE,
+        has_shared_volume: volumes.any(|volume| volume.in_sync.iter().any(|id| state.is_shared_replica(volume, *id))),
     }
 }
 

@@ -142,6 +142,39 @@ fn successor_without_secondary_ends_pair_and_retries_resume() {
     assert!(!fx.contains(&VmEffect::DiscardMachine) && rig.core.activity() == VmRoleActivityKind::Resuming, "{fx:?}");
 }
 
+/// A successor whose first resume has failed, with the effects of that.
+fn successor_that_cannot_resume(has_shared_volume: bool) -> (VmCoreTestRig, Vec<VmEffect>) {
+    let mut secondary = secondary_with_copy();
+    secondary.record.has_shared_volume = has_shared_volume;
+    let (mut rig, first) = promoted(secondary);
+    rig.confirm(&first, 3);
+    rig.send(VmEvent::PairCopied);
+    assert!(resumes(&rig.send(VmEvent::DeviceStateLoaded)));
+    let fx = rig.send(VmEvent::NotResumed("its volume does not answer".into()));
+    (rig, fx)
+}
+
+#[test]
+fn successor_that_cannot_resume_hands_the_guest_back() {
+    let (_, fx) = successor_that_cannot_resume(false);
+    assert!(fx.iter().any(|effect| matches!(effect, VmEffect::HandOff { .. })), "{fx:?}");
+}
+
+#[test]
+fn successor_whose_gateway_dies_before_the_resume_ends_the_pair_and_keeps_the_guest() {
+    let (mut rig, fx) = successor_that_cannot_resume(true);
+    assert!(fx.is_empty(), "{fx:?}");
+    let pending = rig.send(session_lost());
+    assert!(matches!(proposed(&pending), Some(VmCommand::EndPair { op: NEXT, .. })), "{pending:?}");
+    rig.record.pair = None;
+    rig.reply(&pending, owned(8));
+
+    let fx = rig.wait(LIMITS.start_backoff_ms);
+    let fx = if resumes(&fx) { fx } else { rig.confirm(&fx, 9) };
+    assert_contains(&fx, &VmEffect::Resume { generation: Generation(8) });
+    assert_contains(&rig.send(VmEvent::Resumed), &VmEffect::Unpair { generation: Generation(8) });
+}
+
 #[test]
 fn successor_without_copy_waits_for_takeover() {
     let (mut rig, _) = promoted(secondary_with_copy());

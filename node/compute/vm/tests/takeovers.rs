@@ -158,6 +158,21 @@ fn a_guest_that_was_taken_over_waits_for_its_disks() {
     assert!(releases_because(&rig.send(failure()), &VmStopCause::QemuEnded("no answer for 5000 ms".into())));
 }
 
+#[test]
+fn a_guest_that_was_taken_over_outlasts_an_outage_of_its_storage() {
+    let mut rig = taking_over();
+    assert!(resumes(&rig.send(VmEvent::CommittedToRun)));
+    rig.now += 100 * LIMITS.take_over_ms;
+    assert!(rig.send(VmEvent::StorageUnavailable("the server is down".into())).is_empty());
+    let fx = rig.wait(LIMITS.start_backoff_ms);
+    let fx = if resumes(&fx) { fx } else { rig.confirm(&fx, 2) };
+    assert!(resumes(&fx), "{fx:?}");
+
+    rig.now += 2 * LIMITS.take_over_ms;
+    let fx = rig.send(VmEvent::NotResumed("another cause".into()));
+    assert!(releases_because(&fx, &VmStopCause::QemuEnded("another cause".into())));
+}
+
 /// Some of its nodes are older, and their owners keep nothing.
 #[test]
 fn older_cluster_needs_no_takeover_marker() {

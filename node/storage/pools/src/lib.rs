@@ -588,6 +588,13 @@ impl VolumeProvider for NodeStorage {
         is_gateway(&*self.wait_for_state(is_gateway).await)
     }
 
+    fn awaits_shared_storage(&self, volume: VolumeId) -> bool {
+        let state = self.state();
+        let Some(volume) = state.volumes.get(&volume) else { return false };
+        let mut in_sync = volume.replicas.iter().filter(|(id, _)| volume.in_sync.contains(id));
+        in_sync.any(|(id, replica)| self.is_in_outage(&state, *id, replica))
+    }
+
     fn serial(&self, volume: VolumeId) -> String {
         self.state().volumes.get(&volume).map_or_else(|| volume.to_string(), |volume| volume.serial())
     }

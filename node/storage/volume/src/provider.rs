@@ -39,6 +39,11 @@ pub trait VolumeProvider: Send + Sync + 'static {
         true
     }
 
+    /// True if a volume's shared storage is down or full, so that no other node could open it now either.
+    fn awaits_shared_storage(&self, _volume: VolumeId) -> bool {
+        false
+    }
+
     /// The serial number of a volume in its guest.
     fn serial(&self, volume: VolumeId) -> String;
 

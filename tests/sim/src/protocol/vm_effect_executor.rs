@@ -383,7 +383,11 @@ impl ProtocolSimWorld {
         if let Some(machine) = self.machine(process, vm) {
             machine.close_gate();
         }
-        self.notify(process, vm, VmEvent::NotResumed("its disks are not rolled back yet".into()));
+        let reason = "its disks are not rolled back yet".into();
+        // By the VM's ID, so that the choice draws no random number.
+        let event =
+            if vm.0.is_multiple_of(2) { VmEvent::StorageUnavailable(reason) } else { VmEvent::NotResumed(reason) };
+        self.notify(process, vm, event);
         true
     }
 

@@ -425,6 +425,12 @@ impl GuestDrives {
         Some(format!("{}: {why}", self.name_of(lost.volume)))
     }
 
+    /// True if one of the volumes is in a shared pool that is down or full.
+    pub(super) fn awaits_shared_storage(&self) -> bool {
+        let Some(disks) = &self.disks else { return false };
+        self.all().iter().any(|attached| disks.awaits_shared_storage(attached.volume))
+    }
+
     /// The reason why the guest has to boot, now or later: a volume has lost writes that it counts on.
     pub(super) fn lost_writes(&self) -> Option<String> {
         let loss_of = |attached: AttachedDrive| {

@@ -316,6 +316,9 @@ impl QemuGuest {
     /// The guest was not resumed, and will not send anything.
     async fn stay_paused(&self, why: ReplicatedGuestError) -> GuestResumeError {
         self.nics.close().await;
+        if self.drives.awaits_shared_storage() {
+            return GuestResumeError::StorageUnavailable(why);
+        }
         GuestResumeError::StillPaused(why)
     }
 }

@@ -129,6 +129,21 @@ impl PrimaryPairing {
         }
     }
 
+    /// Proposes the end of the pair if its secondary is lost. Once the guest runs, [`Self::reconcile`] does that.
+    pub(super) fn end_if_lost(
+        &self,
+        core: &mut VmCore,
+        fx: &mut Effects,
+        record: &VmRecordForActor,
+        generation: Generation,
+    ) {
+        if let Some(LockstepPairSession { op, loss_reason: Some(why), .. }) = &self.session
+            && record.pair.as_ref().is_some_and(|pair| pair.op == *op)
+        {
+            core.end_pair(fx, *op, generation, why.clone());
+        }
+    }
+
     /// Ends the session. The entry is committed before any output is released (safety rule 10).
     fn unpair(&mut self, fx: &mut Effects, generation: Generation) {
         self.succession = None;

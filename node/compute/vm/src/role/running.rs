@@ -40,6 +40,8 @@ pub(crate) struct RunningRole {
     exit_reason: Option<String>,
     /// The reason why it could not be resumed, if it certainly did not run.
     resume_error: Option<String>,
+    /// True if the cause of `resume_error` is an outage of shared storage.
+    awaits_storage: bool,
     pairing: PrimaryPairing,
     /// The time at which it was handed to its secondary.
     handed_off_at: Option<Millis>,
@@ -162,6 +164,11 @@ impl RunningRole {
                 self.resume_error = Some(reason);
                 self.resume_answered = true;
             }
+            VmEvent::StorageUnavailable(reason) => {
+                self.resume_error = Some(reason);
+                self.resume_answered = true;
+                self.awaits_storage = true;
+            }
             VmEvent::NeverRan(reason) => {
                 self.resume_error = Some(reason);
                 self.resume_answered = true;
@@ -258,6 +265,10 @@ impl RunningRole {
         let needs_disk_rollback = self.resumes_from_epoch && !self.has_run;
         if core.keeps_guests_on_exit && is_paused && !needs_disk_rollback && self.is_standalone(record) {
             return RoleTransition::Switch(VmRole::KeptGuest(KeptGuestRole::paused(self.generation)));
+        }
+        // A lost secondary stays the gateway until the pair ends, and the guest cannot resume without one.
+        if self.promoted && !self.has_run && self.retry_at.is_some() {
+            self.pairing.end_if_lost(core, fx, record, self.generation);
         }
         // Nothing below happens while the guest is paused for lack of a lease, or waits for another attempt to resume
         // it. A guest that is off needs neither.
@@ -363,9 +374,17 @@ impl RunningRole {
             return Some(core.discard_machine(fx));
         }
 
-        // Retrying is for the last copy. A secondary with the same guest takes over instead.
-        let has_secondary = self.promoted && record.protecting_pair().is_some();
-        if !self.has_run && !has_secondary && self.resume_deadline.is_some_and(|until| core.now < until) {
+        // The guest could not boot without its storage either, so it keeps its memory however long the outage lasts.
+        if core::mem::take(&mut self.awaits_storage)
+            && let Some(deadline) = &mut self.resume_deadline
+        {
+            *deadline = core.now + 2 * core.timeouts.take_over_ms;
+        }
+
+        // Retrying is for the last copy. A secondary with the same guest takes over instead, unless it is a gateway: the
+        // resume may then have failed because that secondary has died.
+        let hands_off = self.promoted && record.protecting_pair().is_some() && !record.has_shared_volume;
+        if !self.has_run && !hands_off && self.resume_deadline.is_some_and(|until| core.now < until) {
             // This state makes `pause_without_lease` resume the guest at `retry_at`, after a fresh confirmation.
             self.lease_pause = Some(ExpiredLeasePause::Paused);
             self.retry_at = Some(core.now + core.timeouts.start_backoff_ms);

@@ -92,6 +92,7 @@ impl VmCoreTestRig {
             takeover: None,
             secondary_may_end_pair: true,
             target_may_resume: true,
+            has_shared_volume: false,
             owner_incarnation: None,
         };
         Self { core: VmCore::new(ME, VM, LIMITS, inherited), record, now: 10_000, index: 100 }

@@ -19,7 +19,7 @@ use pollux_state::{
     shared_pool::{Gateway, SharedStorage},
     text_sanitizing::clip,
     vm::Vm,
-    volume::Volume,
+    volume::{Replica, Volume},
 };
 use pollux_volume::ReplicaStorage;
 use tokio::{
@@ -33,7 +33,7 @@ use super::{
     open_image::OpenImage,
     storage_client::{IfMissing, ImageControl, OpenRequest},
 };
-use crate::NodeStorage;
+use crate::{NodeStorage, PoolCapacity};
 
 /// The longest wait of a session for its image: less than the writer waits for the session.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(4);
@@ -99,6 +99,19 @@ impl NodeStorage {
         let mut image = settled.ok().and_then(|status| status.clone()).ok_or(SharedPoolError::NotGateway)??;
         image.rewind = rewind;
         Ok(Box::new(image))
+    }
+
+    /// True if an intact shared replica cannot be used now, and another host would be no better off.
+    pub(crate) fn is_in_outage(&self, state: &ClusterState, id: ReplicaId, replica: &Replica) -> bool {
+        let Some(pool) = state.pools.get(&replica.pool).filter(|pool| pool.is_shared()) else { return false };
+        if replica.failure.is_some() || pool.unreachable_from.contains(&self.inner.me.node) {
+            return false;
+        }
+        let usage = self.shared_usage().into_iter().find(|usage| usage.pool == pool.id);
+        let is_down_or_full = usage.is_some_and(|usage| usage.space.as_ref().map_or(true, PoolCapacity::is_full));
+        // An NFS server that has restarted answers the probe, but opens no file during its grace period.
+        let status = self.inner.gateways.by_replica.lock().get(&id).cloned();
+        is_down_or_full || status.is_some_and(|status| !matches!(*status.borrow(), Some(Ok(_))))
     }
 
     fn start_gateway(&self, replica: ReplicaId) -> watch::Receiver<ImageStatus> {
