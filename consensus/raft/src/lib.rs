@@ -23,6 +23,8 @@
 //!
 //! [`pollux_state`] interprets the entries. This package must never depend on the node packages.
 
+#![expect(clippy::result_large_err, reason = "the error types are openraft's")]
+
 mod consensus;
 mod election_state;
 mod election_stats;

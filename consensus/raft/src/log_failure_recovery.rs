@@ -57,7 +57,7 @@ pub(crate) async fn run(consensus: Consensus) {
 }
 
 /// Publishes the leadership according to the running engine.
-async fn publish_leadership(consensus: &Consensus, engine: &RaftEngine) -> std::convert::Infallible {
+async fn publish_leadership(consensus: &Consensus, engine: &RaftEngine) -> ! {
     let mut metrics = engine.raft.server_metrics();
     loop {
         let leadership = metrics.borrow_and_update().clone();
@@ -70,7 +70,7 @@ async fn publish_leadership(consensus: &Consensus, engine: &RaftEngine) -> std::
 }
 
 /// Keeps [`Consensus::log_health`] up to date, and the log short.
-async fn monitor_disk(consensus: &Consensus, engine: &RaftEngine) -> std::convert::Infallible {
+async fn monitor_disk(consensus: &Consensus, engine: &RaftEngine) -> ! {
     let reserve = match &consensus.shared().config.store {
         RaftStoreLocation::Dir { path, .. } => Some(RaftLogSpaceReserve::new(path)),
         RaftStoreLocation::Memory(_) => None,

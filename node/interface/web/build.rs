@@ -61,7 +61,7 @@ fn install(out: &Path) -> Result<PathBuf, Box<dyn Error>> {
     let args =
         ["ci", "--omit=dev", "--ignore-scripts", "--prefer-offline", "--no-audit", "--no-fund", "--no-update-notifier"];
     let npm = Command::new("npm").args(args).current_dir(out).output();
-    let npm = npm.map_err(|error| format!("npm cannot be started ({error}); deploy/packages installs it"))?;
+    let npm = npm.map_err(|error| format!("npm cannot be started ({error}); install Node.js 26 or newer"))?;
     if !npm.status.success() {
         return Err(String::from_utf8_lossy(&npm.stderr).into());
     }

@@ -10,19 +10,19 @@
 use std::{io, ops::RangeInclusive, time::Duration};
 
 use netlink_packet_core::{
-    DecodeError, DefaultNla, Emitable, ErrorBuffer, NLA_F_NESTED, NLA_HEADER_SIZE, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP,
-    NLM_F_DUMP_INTR, NLM_F_REPLACE, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer, NetlinkHeader, NlaBuffer,
-    NlasIterator, Parseable, parse_u16, parse_u32,
+    DecodeError, DefaultNla, Emitable, ErrorBuffer, NLA_F_NESTED, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR,
+    NLM_F_REPLACE, NLM_F_REQUEST, NetlinkBuffer, NetlinkHeader, Nla as _, NlaBuffer, NlasIterator, Parseable,
+    parse_u16, parse_u32,
 };
 use netlink_packet_route::{
     link::{
         AfSpecBridge, AfSpecInet6, AfSpecUnspec, BridgePortState, BridgeStpState, BridgeVlanInfo,
-        BridgeVlanInfoFlags as VlanFlags, In6AddrGenMode, InfoBridge, InfoBridgePort, LinkAttribute, LinkExtentMask,
+        BridgeVlanInfoFlags as VlanFlags, In6AddrGenMode, InfoBridge, InfoBridgePort, LinkAttribute, LinkExtMask,
         LinkFlags, LinkHeader, LinkMessage, Stats64,
     },
     tc::{TcAttribute, TcHandle, TcMessage},
 };
-use nix::libc::{self, RTM_GETLINK, RTM_NEWLINK, RTM_NEWQDISC};
+use nix::libc::{self, NLMSG_DONE, NLMSG_ERROR, RTM_GETLINK, RTM_NEWLINK, RTM_NEWQDISC};
 use rustix::net::{
     AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with,
     sockopt::{Timeout, set_socket_timeout},
@@ -53,6 +53,10 @@ const NFTA_HOOK_HOOKNUM: u16 = 1;
 const NETFILTER_BYTES: usize = 4;
 /// Size of `struct br_vlan_msg`.
 const VLAN_MESSAGE_BYTES: usize = 8;
+/// The size of `struct bridge_vlan_info`.
+const VLAN_INFO_BYTES: usize = 4;
+/// The size of `struct ifinfomsg`.
+const LINK_HEADER_BYTES: usize = 16;
 
 /// An interface as the kernel describes it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -162,7 +166,7 @@ pub(crate) fn links() -> io::Result<Vec<NetInterfaceInfo>> {
 pub(crate) fn vlans() -> io::Result<Vec<(u32, PortVlans)>> {
     let mut message = LinkMessage::default();
     message.header = bridge_header(0);
-    message.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::BrvlanCompressed]));
+    message.attributes.push(LinkAttribute::ExtMask(LinkExtMask::BrVlanCompressed));
     let reply = request(RTM_GETLINK, NLM_F_DUMP, &encode(&message))?;
     Ok(reply.bodies().filter_map(parse_vlans).collect())
 }
@@ -223,7 +227,7 @@ pub(crate) fn set_vlan_entries(index: u32, new: &[VlanEntry]) -> io::Result<()> 
 /// Adds an entry to port `index` or removes one, depending on the `kind` of request.
 fn change_vlan_entry(kind: u16, index: u32, entry: &VlanEntry) -> io::Result<()> {
     let VlanEntry { vlans, flags } = entry;
-    let info = <[u8; 4]>::from(&BridgeVlanInfo { flags: *flags, vid: *vlans.start() });
+    let info = encode(&BridgeVlanInfo::new(*flags, *vlans.start()));
     let mut attributes = attribute(BRIDGE_VLANDB_ENTRY_INFO, &info);
     if vlans.end() > vlans.start() {
         attributes.extend(attribute(BRIDGE_VLANDB_ENTRY_RANGE, &vlans.end().to_ne_bytes()));
@@ -235,7 +239,8 @@ fn change_vlan_entry(kind: u16, index: u32, entry: &VlanEntry) -> io::Result<()>
 /// Brings interface `index` down and removes it from its bridge.
 pub(crate) fn detach(index: u32) -> io::Result<()> {
     let mut message = LinkMessage::default();
-    message.header = LinkHeader { index, change_mask: LinkFlags::Up, ..LinkHeader::default() };
+    message.header.index = index;
+    message.header.change_mask = LinkFlags::Up;
     message.attributes.push(LinkAttribute::Controller(0));
     request(RTM_NEWLINK, NLM_F_ACK, &encode(&message)).map(drop)
 }
@@ -244,7 +249,9 @@ pub(crate) fn detach(index: u32) -> io::Result<()> {
 pub(crate) fn set_link(index: u32, change: NetInterfaceSettingsPatch) -> io::Result<()> {
     let flags = if change.up { LinkFlags::Up } else { LinkFlags::empty() };
     let mut message = LinkMessage::default();
-    message.header = LinkHeader { index, flags, change_mask: flags, ..LinkHeader::default() };
+    message.header.index = index;
+    message.header.flags = flags;
+    message.header.change_mask = flags;
     message.attributes.extend(change.address.map(|address| LinkAttribute::Address(address.into())));
     message.attributes.extend(change.mtu.map(LinkAttribute::Mtu));
     message.attributes.extend(change.bridge.map(LinkAttribute::Controller));
@@ -271,17 +278,22 @@ pub(crate) fn has_forward_chain() -> io::Result<bool> {
 }
 
 fn encode(item: &impl Emitable) -> Vec<u8> {
-    let mut bytes = vec![0; item.buffer_len()];
-    item.emit(&mut bytes);
+    let mut bytes = Vec::new();
+    item.emit(&mut bytes).expect("requests here are a few dozen bytes long");
     bytes
 }
 
 fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
-    encode(&DefaultNla::new(kind, value.to_vec()))
+    let mut bytes = Vec::new();
+    DefaultNla::new(kind, value.to_vec()).emit(&mut bytes).expect("attributes here are a few bytes long");
+    bytes
 }
 
 fn bridge_header(index: u32) -> LinkHeader {
-    LinkHeader { interface_family: netlink_packet_route::AddressFamily::Bridge, index, ..LinkHeader::default() }
+    let mut header = LinkHeader::default();
+    header.interface_family = netlink_packet_route::AddressFamily::Bridge;
+    header.index = index;
+    header
 }
 
 /// `struct br_vlan_msg` has the same layout as the start of a link header.
@@ -312,7 +324,7 @@ fn request_on(protocol: Option<Protocol>, kind: u16, flags: u16, body: &[u8]) ->
     let mut header = NetlinkHeader::default();
     header.message_type = kind;
     header.flags = NLM_F_REQUEST | flags;
-    header.length = u32::try_from(header.buffer_len() + body.len()).expect("requests here are a few dozen bytes long");
+    header.length = u32::try_from(NetlinkHeader::LEN + body.len()).expect("requests here are a few dozen bytes long");
 
     crate::rtnl_lock_offload::assert_may_block();
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
@@ -333,16 +345,16 @@ fn request_on(protocol: Option<Protocol>, kind: u16, flags: u16, body: &[u8]) ->
 fn parse_datagram(mut bytes: &[u8], reply: &mut NetlinkReply) -> io::Result<bool> {
     let invalid = |error: DecodeError| io::Error::new(io::ErrorKind::InvalidData, error);
     while !bytes.is_empty() {
-        let message = NetlinkBuffer::new_checked(bytes).map_err(invalid)?;
+        let message = NetlinkBuffer::new(bytes).map_err(invalid)?;
         reply.interrupted |= message.flags() & NLM_F_DUMP_INTR != 0;
-        match message.message_type() {
+        match i32::from(message.message_type()) {
             NLMSG_DONE => return Ok(true),
             NLMSG_ERROR => {
-                let code = ErrorBuffer::new_checked(message.payload()).map_err(invalid)?.code();
+                let code = ErrorBuffer::new(message.payload(), message.flags()).map_err(invalid)?.code();
                 return match code {
                     // An error message without a code is the acknowledgement.
-                    None => Ok(true),
-                    Some(code) => Err(io::Error::from_raw_os_error(code.get().saturating_neg())),
+                    0 => Ok(true),
+                    code => Err(io::Error::from_raw_os_error(code.saturating_neg())),
                 };
             }
             _ => reply.bodies.push(message.payload().to_vec()),
@@ -355,7 +367,7 @@ fn parse_datagram(mut bytes: &[u8], reply: &mut NetlinkReply) -> io::Result<bool
 
 fn parse_link(body: &[u8]) -> Option<NetInterfaceInfo> {
     let header = LinkHeader::parse(body).ok()?;
-    let field = |kind| value(&body[header.buffer_len()..], kind);
+    let field = |kind| value(&body[LINK_HEADER_BYTES..], kind);
     let number = |kind| parse_u32(field(kind)?.get(..4)?).ok();
     let info = |kind| value(field(libc::IFLA_LINKINFO)?, kind);
     // The data of another kind of interface, such as a bond, uses the same numbers for other attributes.
@@ -401,8 +413,8 @@ fn parse_bridge(settings: &[u8]) -> BridgeSettings {
 fn parse_vlans(body: &[u8]) -> Option<(u32, PortVlans)> {
     let header = LinkHeader::parse(body).ok()?;
     let mut vlans: Vec<RangeInclusive<u16>> = Vec::new();
-    for spec in values(&body[header.buffer_len()..], libc::IFLA_AF_SPEC).flat_map(decode) {
-        let AfSpecBridge::VlanInfo(BridgeVlanInfo { flags, vid }) = spec else { continue };
+    for spec in values(&body[LINK_HEADER_BYTES..], libc::IFLA_AF_SPEC).flat_map(decode) {
+        let AfSpecBridge::VlanInfo(BridgeVlanInfo { flags, vid, .. }) = spec else { continue };
         match vlans.last_mut() {
             Some(range) if flags.contains(VlanFlags::RangeEnd) => *range = *range.start()..=vid,
             _ => vlans.push(vid..=vid),
@@ -412,7 +424,7 @@ fn parse_vlans(body: &[u8]) -> Option<(u32, PortVlans)> {
 }
 
 fn parse_vlan_entry(entry: &[u8]) -> Option<VlanEntry> {
-    let info = BridgeVlanInfo::try_from(value(entry, BRIDGE_VLANDB_ENTRY_INFO)?.get(..BridgeVlanInfo::LENGTH)?).ok()?;
+    let info = BridgeVlanInfo::parse(value(entry, BRIDGE_VLANDB_ENTRY_INFO)?.get(..VLAN_INFO_BYTES)?).ok()?;
     // Only an entry for several VLANs has this attribute.
     let last = value(entry, BRIDGE_VLANDB_ENTRY_RANGE).and_then(|last| parse_u16(last.get(..2)?).ok());
     Some(VlanEntry { vlans: info.vid..=last.unwrap_or(info.vid), flags: info.flags & UNTAGGED })
@@ -420,22 +432,22 @@ fn parse_vlan_entry(entry: &[u8]) -> Option<VlanEntry> {
 
 /// The attributes in `bytes` that the library can parse. It requires exact sizes, so a value that has grown is retried
 /// at each size that this module reads.
-fn decode<T: for<'a> Parseable<NlaBuffer<&'a [u8]>>>(bytes: &[u8]) -> impl Iterator<Item = T> {
-    NlasIterator::new(bytes).flatten().filter_map(|nla| {
+fn decode<T: for<'a> Parseable<NlaBuffer<'a>>>(bytes: &[u8]) -> impl Iterator<Item = T> {
+    NlasIterator::new(bytes).into_iter().flatten().filter_map(|nla| {
         if let Ok(parsed) = T::parse(&nla) {
             return Some(parsed);
         }
         [4, 2, 1].into_iter().find_map(|size| {
             let shortened = attribute(nla.kind(), nla.value().get(..size)?);
-            T::parse(&NlaBuffer::new(&shortened[..])).ok()
+            T::parse(&NlaBuffer::new(&shortened).ok()?).ok()
         })
     })
 }
 
 /// The raw values of the attributes of one type.
 fn values(bytes: &[u8], kind: u16) -> impl Iterator<Item = &[u8]> {
-    let found = NlasIterator::new(bytes).flatten().filter(move |nla| nla.kind() == kind);
-    found.map(|nla| &nla.into_inner()[NLA_HEADER_SIZE..nla.length().into()])
+    let found = NlasIterator::new(bytes).into_iter().flatten().filter(move |nla| nla.kind_bare() == kind);
+    found.map(|nla| nla.value())
 }
 
 fn value(bytes: &[u8], kind: u16) -> Option<&[u8]> {

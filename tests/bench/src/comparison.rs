@@ -73,7 +73,7 @@ pub(crate) fn cells(spread: MedianAndRange, digits: usize) -> [String; 2] {
 /// Lays out rows that begin with the case, the metric, two pairs of [`cells`] and the ratio.
 pub(crate) fn table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
     let mut table = Table::new();
-    table.load_preset(NOTHING).set_header(header).add_rows(rows);
+    table.load_style(NOTHING).set_header(header).add_rows(rows);
     // The two medians and the ratio.
     for column in table.column_iter_mut().filter(|column| [2, 4, 6].contains(&column.index)) {
         column.set_cell_alignment(CellAlignment::Right);

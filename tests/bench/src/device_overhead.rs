@@ -122,7 +122,7 @@ fn measure(testbed: &BenchTestbed, vm: &LockstepBenchVm<'_>) -> Result<[f64; 3]>
 /// The medians.
 pub(crate) fn table(rows: &[BenchRow]) -> String {
     let mut table = Table::new();
-    table.load_preset(NOTHING).set_header(["CASE", "METRIC", "WITH", "WITHOUT", "RATIO"]);
+    table.load_style(NOTHING).set_header(["CASE", "METRIC", "WITH", "WITHOUT", "RATIO"]);
     for row in rows {
         let values = [row.pollux, row.peer, row.ratio].map(|value| format!("{value:.2}"));
         table.add_row([row.case.clone(), row.metric.to_string()].into_iter().chain(values));

@@ -7,7 +7,7 @@ use std::{
 };
 
 use pollux_fuzz::{FuzzTarget, TARGETS, for_each_target};
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 /// Mutations per input.
 const MUTATIONS: usize = 50;
@@ -51,12 +51,12 @@ fn try_one(target: FuzzTarget, bytes: &[u8]) {
 
 fn mutate(input: &[u8], others: &[Vec<u8>], random: &mut StdRng) -> Vec<u8> {
     let mut bytes = input.to_vec();
-    for _ in 0..random.gen_range(1..=CHANGES_MAX) {
-        let at = random.gen_range(0..=bytes.len());
-        let piece = at..(at + random.gen_range(0..=PIECE_BYTES_MAX)).min(bytes.len());
-        match random.gen_range(0..6) {
-            0 if at < bytes.len() => bytes[at] ^= 1 << random.gen_range(0..8),
-            1 if at < bytes.len() => bytes[at] = BOUNDARY_BYTES[random.gen_range(0..BOUNDARY_BYTES.len())],
+    for _ in 0..random.random_range(1..=CHANGES_MAX) {
+        let at = random.random_range(0..=bytes.len());
+        let piece = at..(at + random.random_range(0..=PIECE_BYTES_MAX)).min(bytes.len());
+        match random.random_range(0..6) {
+            0 if at < bytes.len() => bytes[at] ^= 1 << random.random_range(0..8),
+            1 if at < bytes.len() => bytes[at] = BOUNDARY_BYTES[random.random_range(0..BOUNDARY_BYTES.len())],
             2 => drop(bytes.drain(piece)),
             3 => bytes.truncate(at),
             4 => {
@@ -64,8 +64,8 @@ fn mutate(input: &[u8], others: &[Vec<u8>], random: &mut StdRng) -> Vec<u8> {
                 bytes.splice(at..at, again);
             }
             _ => {
-                let other = &others[random.gen_range(0..others.len())];
-                let from = random.gen_range(0..=other.len());
+                let other = &others[random.random_range(0..others.len())];
+                let from = random.random_range(0..=other.len());
                 let piece = &other[from..(from + PIECE_BYTES_MAX).min(other.len())];
                 bytes.splice(at..at, piece.iter().copied());
             }

@@ -794,11 +794,9 @@ fn wait_for_exit(pid: i32) {
 #[must_use]
 pub fn built_binary(program: &str) -> PathBuf {
     let test = env::current_exe().expect("a test knows its own path");
-    // target/debug/deps/TEST -> target/debug/PROGRAM
-    let beside = test.ancestors().skip(1).take(2).map(|directory| directory.join(program));
-    let found = beside.clone().find(|path| path.is_file());
+    // Cargo puts programs into target/debug, and tests somewhere below it.
+    let found = test.ancestors().skip(1).map(|directory| directory.join(program)).find(|path| path.is_file());
     found.unwrap_or_else(|| {
-        let paths: Vec<String> = beside.map(|path| path.display().to_string()).collect();
-        panic!("{program} is not built (not at {}); run: cargo build -p {program}", paths.join(", "))
+        panic!("{program} is in no directory above {}; run: cargo build -p {program}", test.display())
     })
 }

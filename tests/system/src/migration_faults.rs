@@ -278,7 +278,7 @@ impl MigrationFaultTestCluster {
     /// first must not lose the guest.
     fn crash_and_restart(&self, node: &str, hold: FailpointGuard, held_elsewhere: bool) {
         self.cluster.kill(node);
-        let held = Some(hold).filter(|_| held_elsewhere);
+        let held = held_elsewhere.then_some(hold);
         wait_for("its QEMUs to die with it", SETTLE, || self.cluster.check_vm_count(node, 0));
         self.cluster.start_node(node);
         drop(held);

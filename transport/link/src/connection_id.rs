@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 use aws_lc_rs::hmac;
 use quinn::{ConnectionId, ConnectionIdGenerator};
 use quinn_proto::InvalidCid;
-use rand::{RngCore, SeedableRng, rngs::StdRng};
+use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use crate::endpoint_counters::AtomicCounters;
 
@@ -24,7 +24,7 @@ impl QuicConnectionIdGenerator {
     pub(crate) fn new(key: &[u8; 32], counters: Arc<AtomicCounters>, seed: Option<u64>) -> Self {
         let random = match seed {
             Some(seed) => StdRng::seed_from_u64(seed),
-            None => StdRng::from_entropy(),
+            None => rand::make_rng::<StdRng>(),
         };
         Self { key: hmac::Key::new(hmac::HMAC_SHA256, key), random, counters }
     }

@@ -79,7 +79,7 @@ impl SendBatch {
 
 #[cfg(test)]
 mod tests {
-    use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+    use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
     use super::*;
 
@@ -117,7 +117,7 @@ mod tests {
         let mut expected = Vec::new();
         let mut sent = Vec::new();
         let mut send = |call: &Transmit<'_>| {
-            if socket_random.gen_bool(0.3) {
+            if socket_random.random_bool(0.3) {
                 return Err(io::ErrorKind::WouldBlock.into());
             }
             assert!(call.contents.len() <= BYTES_MAX && datagrams(call).len() <= DATAGRAMS_MAX);
@@ -128,8 +128,8 @@ mod tests {
         for size in [40, 1_452, 6_500] {
             for number in 0..=u8::MAX {
                 // Most transmits are full and go to one peer, as in a copy.
-                let port = 1 + u16::from(random.gen_bool(0.05));
-                let bytes = if random.gen_bool(0.9) { 10 * size } else { random.gen_range(1..2 * size) };
+                let port = 1 + u16::from(random.random_bool(0.05));
+                let bytes = if random.random_bool(0.9) { 10 * size } else { random.random_range(1..2 * size) };
                 let contents = vec![number; bytes];
                 let next = transmit(port, &contents, (bytes > size).then_some(size));
                 expected.extend(datagrams(&next));

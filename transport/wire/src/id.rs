@@ -34,32 +34,39 @@ macro_rules! counted {
 
 counted!(
     /// A host running `pollux`. 0 is no node.
-    NodeId, "node-"
+    NodeId,
+    "node-"
 );
 counted!(
     /// A virtual machine. 0 is no VM.
-    VmId, "vm-"
+    VmId,
+    "vm-"
 );
 counted!(
     /// A pool for replicas on one node. 0 is no pool.
-    PoolId, "pool-"
+    PoolId,
+    "pool-"
 );
 counted!(
     /// A virtual disk. 0 is no volume.
-    VolumeId, "volume-"
+    VolumeId,
+    "volume-"
 );
 counted!(
     /// One copy of a volume, in one pool. 0 is no replica.
-    ReplicaId, "replica-"
+    ReplicaId,
+    "replica-"
 );
 counted!(
     /// The fencing token of a VM: increases by one whenever ownership changes. 0: never ran. A volume has its own, for
     /// write access.
-    Generation, "g"
+    Generation,
+    "g"
 );
 counted!(
     /// One incarnation of a daemon: minted and committed at each start. 0: never started.
-    Incarnation, "i"
+    Incarnation,
+    "i"
 );
 
 macro_rules! random_id {
@@ -89,7 +96,7 @@ macro_rules! random_id {
                     return Err(ParseIdError);
                 }
                 let mut bytes = [0; 16];
-                for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
+                for (byte, pair) in bytes.iter_mut().zip(digits.as_chunks::<2>().0) {
                     *byte = hex_digit(pair[0])? << 4 | hex_digit(pair[1])?;
                 }
                 Ok(Self(bytes))

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, fmt, io, sync::Arc};
 
 use parking_lot::{Mutex, MutexGuard};
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
 /// Unit in which data survives or is lost at a power failure, in bytes.
 const PAGE: usize = 4096;
@@ -151,18 +151,18 @@ impl SimulatedLogDiskState {
 }
 
 impl StorageBackend for SimulatedLogDiskHandle {
-    fn len(&self) -> io::Result<u64> {
-        u64::try_from(self.state()?.content.len()).map_err(io::Error::other)
+    fn len(&self) -> Result<u64, BackendError> {
+        Ok(self.state()?.content.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let state = self.state()?;
         let range = range(offset, out.len(), state.content.len())?;
         out.copy_from_slice(&state.content[range]);
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let mut state = self.state()?;
         state.check_space()?;
         let length = usize::try_from(len).map_err(io::Error::other)?;
@@ -174,14 +174,14 @@ impl StorageBackend for SimulatedLogDiskHandle {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let mut state = self.state()?;
         state.undo_pages.clear();
         state.synced_length = state.content.len();
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let mut state = self.state()?;
         state.check_space()?;
         let range = range(offset, data.len(), state.content.len())?;

@@ -119,7 +119,7 @@ impl PreallocatedRaftLogFile {
         let opened = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path);
         let file = opened.map_err(|error| failed(error.to_string()))?;
         let duplicate = file.try_clone().map_err(|error| failed(error.to_string()))?;
-        let backend = FileBackend::new(duplicate).map_err(|error| failed(error.to_string()))?;
+        let backend = FileBackend::new(duplicate);
         let log = Self { file, backend, reserve };
 
         let length = log.file.metadata().map_err(|error| failed(error.to_string()))?.len();
@@ -140,9 +140,9 @@ impl PreallocatedRaftLogFile {
     }
 
     /// Runs an action that needs space; if there is none, repeats it once with the reserve's blocks.
-    fn retry_with_reserve<T>(&self, act: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    fn retry_with_reserve<T>(&self, act: impl Fn() -> Result<T, BackendError>) -> Result<T, BackendError> {
         match act() {
-            Err(error) if is_full(&error) && self.reserve.release() => act(),
+            Err(BackendError::Io(error)) if is_full(&error) && self.reserve.release() => act(),
             done => done,
         }
     }
@@ -153,32 +153,32 @@ fn is_full(error: &io::Error) -> bool {
 }
 
 impl StorageBackend for PreallocatedRaftLogFile {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.backend.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.backend.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let current_len = self.backend.len()?;
         if len <= current_len {
             return self.backend.set_len(len);
         }
-        self.retry_with_reserve(|| self.allocate(current_len, len))
+        self.retry_with_reserve(|| Ok(self.allocate(current_len, len)?))
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         // Never repeated: Linux reports a failed write only once, and then treats the page as clean.
         self.backend.sync_data()
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.retry_with_reserve(|| self.backend.write(offset, data))
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.backend.close()
     }
 

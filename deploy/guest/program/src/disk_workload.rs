@@ -214,7 +214,7 @@ fn sync_device(device: &str) -> Result<(), String> {
 fn content(block: usize, number: u64) -> Box<DirectIoBlock> {
     let mut content = Box::new(DirectIoBlock([0; BLOCK_BYTES]));
     let mut seed = (block as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ number.wrapping_mul(0xd1b5_4a32_d192_ed03);
-    for (word, bytes) in content.0.chunks_exact_mut(8).enumerate() {
+    for (word, bytes) in content.0.as_chunks_mut::<8>().0.iter_mut().enumerate() {
         seed ^= seed << 13;
         seed ^= seed >> 7;
         seed ^= seed << 17;
@@ -271,7 +271,7 @@ fn read_all(file: &File, blocks: usize) -> Result<Vec<u64>, String> {
     for first in (0..blocks).step_by(BLOCKS_PER_READ) {
         let found = &mut buffer.0[..BLOCKS_PER_READ.min(blocks - first) * BLOCK_BYTES];
         file.read_exact_at(found, offset(first)).map_err(|error| format!("reading from block {first} on: {error}"))?;
-        for (block, found) in (first..).zip(found.chunks_exact(BLOCK_BYTES)) {
+        for (block, found) in (first..).zip(found.as_chunks::<BLOCK_BYTES>().0) {
             numbers.push(number_in(block, found)?);
         }
     }
@@ -287,7 +287,7 @@ fn number_in(block: usize, found: &[u8]) -> Result<u64, String> {
     number.copy_from_slice(&found[8..16]);
     let number = u64::from_le_bytes(number);
     let expected = content(block, number);
-    let mut words = expected.0.chunks_exact(8).zip(found.chunks_exact(8)).enumerate();
+    let mut words = expected.0.as_chunks::<8>().0.iter().zip(found.as_chunks::<8>().0.iter()).enumerate();
     let mismatch = words.position(|(word, (a, b))| a != b && word != DIGEST_WORD);
     match mismatch {
         None => Ok(number),

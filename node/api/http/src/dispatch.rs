@@ -1,7 +1,6 @@
 //! Request handling shared by all verbs: consistency, timeouts, long polls and bodies.
 
 use std::{
-    convert::Infallible,
     hash::{DefaultHasher, Hash, Hasher},
     sync::Arc,
     time::Duration,
@@ -96,9 +95,9 @@ pub(crate) struct ApiRequestContext {
 }
 
 impl FromRequestParts<ApiServerContext> for ApiRequestContext {
-    type Rejection = Infallible;
+    type Rejection = !;
 
-    async fn from_request_parts(parts: &mut Parts, context: &ApiServerContext) -> Result<Self, Infallible> {
+    async fn from_request_parts(parts: &mut Parts, context: &ApiServerContext) -> Result<Self, !> {
         // Only reads use this query, so an invalid one must not reject other requests.
         let query = match Query::try_from_uri(&parts.uri) {
             Ok(Query(query)) => Ok(query),

@@ -3,7 +3,7 @@
 //! The daemon calls [`serve`] once and cancels the token when it stops. Each connection is a tracked task, so none
 //! outlives the server.
 
-use std::{convert::Infallible, io, path::Path, sync::Arc, time::Duration};
+use std::{io, path::Path, sync::Arc, time::Duration};
 
 use axum::{
     Router,
@@ -129,7 +129,7 @@ pub async fn serve_metrics(backend: Arc<dyn ApiBackend>, listener: TcpListener, 
 
 /// Handles one request, including its authentication. A panic fails only this request (safety rule 36), which leaves
 /// no more undone than if its client had disconnected.
-async fn respond(router: Router, request: Request<Incoming>) -> Result<Response, Infallible> {
+async fn respond(router: Router, request: Request<Incoming>) -> Result<Response, !> {
     let is_read = request.method().is_safe();
     let handling = async move { TowerToHyperService::new(router).call(request).await };
     let error = match contain(WorkKind::Request, handling).await {

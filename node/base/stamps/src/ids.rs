@@ -2,7 +2,7 @@
 
 use parking_lot::Mutex;
 use pollux_state::id::OpId;
-use rand::{RngCore, SeedableRng, rngs::StdRng};
+use rand::{Rng, SeedableRng, rngs::StdRng};
 
 /// Generates IDs. Seeded by the simulator, or else by the operating system.
 pub struct IdGenerator {
@@ -13,7 +13,7 @@ impl IdGenerator {
     /// Unpredictable ids.
     #[must_use]
     pub fn random() -> Self {
-        Self { rng: Mutex::new(StdRng::from_entropy()) }
+        Self { rng: Mutex::new(rand::make_rng::<StdRng>()) }
     }
 
     /// The same ids for the same seed.

@@ -94,9 +94,9 @@ impl FatLayout {
 }
 
 /// The entry in a directory that has the size and the first cluster of the file `name`.
-fn find_entry<'a>(directory: &'a [u8], name: &str) -> Option<&'a [u8]> {
+fn find_entry<'a>(directory: &'a [u8], name: &str) -> Option<&'a [u8; ENTRY_BYTES]> {
     // An entry that begins with 0 ends the directory.
-    let entries: Vec<&[u8]> = directory.chunks_exact(ENTRY_BYTES).take_while(|entry| entry[0] != 0).collect();
+    let entries: Vec<_> = directory.as_chunks::<ENTRY_BYTES>().0.iter().take_while(|entry| entry[0] != 0).collect();
     // The entries with the long name come before the one with the rest.
     let name_entries = name.encode_utf16().count().div_ceil(ENTRY_CHARS);
     let found = entries.windows(name_entries + 1).find(|window| has_long_name(&window[..name_entries], name))?;
@@ -104,7 +104,7 @@ fn find_entry<'a>(directory: &'a [u8], name: &str) -> Option<&'a [u8]> {
 }
 
 /// True if these entries hold the long name of a file, and this is it. Its end comes first.
-fn has_long_name(entries: &[&[u8]], name: &str) -> bool {
+fn has_long_name(entries: &[&[u8; ENTRY_BYTES]], name: &str) -> bool {
     const FIRST: usize = 0x40;
     const LONG_NAME: u8 = 0x0f;
     /// The offsets of the letters in an entry.
@@ -121,7 +121,7 @@ fn has_long_name(entries: &[&[u8]], name: &str) -> bool {
 
     let mut letters = Vec::new();
     for entry in entries.iter().rev() {
-        letters.extend(LETTERS_AT.into_iter().filter_map(|at| u16_at(entry, at)).take_while(|letter| *letter != 0));
+        letters.extend(LETTERS_AT.into_iter().filter_map(|at| u16_at(*entry, at)).take_while(|letter| *letter != 0));
     }
     letters.into_iter().eq(name.encode_utf16().map(usize::from))
 }
@@ -133,7 +133,7 @@ fn u16_at(bytes: &[u8], at: usize) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
-    use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+    use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
     use super::*;
 
@@ -165,8 +165,8 @@ mod tests {
         // Its numbers, tables and directory are at its beginning.
         let mut broken = intact.clone();
         for _ in 0..20_000 {
-            let offsets = [0; 3].map(|_| random.gen_range(0..24 * SECTOR_BYTES));
-            offsets.iter().for_each(|at| broken[*at] = random.r#gen());
+            let offsets = [0; 3].map(|_| random.random_range(0..24 * SECTOR_BYTES));
+            offsets.iter().for_each(|at| broken[*at] = random.random());
             assert!(read_file(&broken, "meta-data").is_none_or(|text| text.len() <= DISK_BYTES));
             offsets.iter().for_each(|at| broken[*at] = intact[*at]);
         }

@@ -11,3 +11,4 @@ pub mod network_config;
 pub mod seed;
 pub mod static_addresses;
 pub mod user_data;
+mod yaml_value;

@@ -8,6 +8,8 @@
 use serde_json::{Map, Value};
 use serde_saphyr::{DuplicateKeyPolicy, NonFiniteFloatPolicy};
 
+use crate::yaml_value::YamlValue;
+
 /// The first line of YAML user data.
 const CLOUD_CONFIG: &str = "#cloud-config";
 /// User data that does nothing.
@@ -83,7 +85,9 @@ pub fn parse_yaml(text: &str) -> Result<Value, YamlError> {
         non_finite_float_policy: NonFiniteFloatPolicy::AsString,
         with_snippet: false,
     };
-    serde_saphyr::from_str_with_options(text, options).map_err(|error| YamlError(Box::new(error)))
+    let YamlValue(value) =
+        serde_saphyr::from_str_with_options(text, options).map_err(|error| YamlError(Box::new(error)))?;
+    Ok(value)
 }
 
 /// The user data for a clone, and the names of the omitted fields. With `rerun` the clone repeats everything its
@@ -147,7 +151,7 @@ fn field_of(line: &str) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
-    use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+    use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
     use super::*;
 
@@ -231,8 +235,8 @@ users:
         for _ in 0..2_000 {
             let mut text: Vec<char> = WEB.chars().collect();
             for _ in 0..3 {
-                let at = random.gen_range(CLOUD_CONFIG.len()..text.len());
-                let letter = random.gen_range(0..letters.len());
+                let at = random.random_range(CLOUD_CONFIG.len()..text.len());
+                let letter = random.random_range(0..letters.len());
                 text[at] = letters[letter];
             }
             let text: String = text.into_iter().collect();

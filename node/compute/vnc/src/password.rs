@@ -6,7 +6,7 @@ use des::{
     Des,
     cipher::{BlockCipherEncrypt as _, KeyInit as _},
 };
-use rand::{Rng as _, distributions::Alphanumeric};
+use rand::{RngExt as _, distr::Alphanumeric};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use crate::rfb::{NO_SECURITY, VERSION};
@@ -21,7 +21,7 @@ impl VncPassword {
     /// Draws a new password.
     #[must_use]
     pub fn random() -> Self {
-        Self(std::array::from_fn(|_| rand::thread_rng().sample(Alphanumeric)))
+        Self(std::array::from_fn(|_| rand::rng().sample(Alphanumeric)))
     }
 
     fn response(self, mut challenge: [u8; 16]) -> [u8; 16] {

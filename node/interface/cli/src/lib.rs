@@ -286,7 +286,6 @@ impl CliContext {
 }
 
 /// Parses the command line, runs the command, reports any failure and returns the exit code.
-#[must_use]
 pub fn main(daemon: &'static dyn InProcessDaemonCommands) -> ExitCode {
     let words: Vec<_> = env::args_os().collect();
     let cli = match parse_command_line::parse(&words) {

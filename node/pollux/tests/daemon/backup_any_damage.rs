@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use crate::{
     backups::MIB,
@@ -112,9 +112,9 @@ impl Site {
 impl Damage {
     fn apply(self, file: &Path, rng: &mut StdRng) {
         let mut content = fs::read(file).unwrap();
-        let at = rng.gen_range(0..content.len());
+        let at = rng.random_range(0..content.len());
         match self {
-            Self::FlipBit => content[at] ^= 1 << rng.gen_range(0..8),
+            Self::FlipBit => content[at] ^= 1 << rng.random_range(0..8),
             Self::Truncate => content.truncate(at),
             Self::Remove => return fs::remove_file(file).unwrap(),
         }

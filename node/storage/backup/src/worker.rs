@@ -44,7 +44,6 @@ struct Worker {
 }
 
 /// Serves the daemon on standard input until that closes.
-#[must_use]
 pub fn run_worker(memory_bytes: u64) -> ExitCode {
     match run(memory_bytes) {
         Ok(()) => ExitCode::SUCCESS,

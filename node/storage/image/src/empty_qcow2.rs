@@ -15,7 +15,7 @@ pub(crate) fn qcow2(size: u64) -> Vec<u8> {
     let offset = |cluster: u64| usize::try_from(cluster * CLUSTER).unwrap_or_default();
     // The refcount table in cluster 1 points to the block in cluster 2, which counts each used cluster once.
     image[offset(1)..offset(1) + 8].copy_from_slice(&(2 * CLUSTER).to_be_bytes());
-    for count in image[offset(2)..].chunks_exact_mut(2).take(usize::try_from(used).unwrap_or_default()) {
+    for count in image[offset(2)..].as_chunks_mut::<2>().0.iter_mut().take(usize::try_from(used).unwrap_or_default()) {
         count.copy_from_slice(&1u16.to_be_bytes());
     }
     image

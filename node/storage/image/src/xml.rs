@@ -34,18 +34,16 @@ pub struct Element {
 
 impl Element {
     fn new(start: &BytesStart<'_>) -> Option<Self> {
-        let lower = |name: &[u8]| String::from_utf8_lossy(name).to_ascii_lowercase();
         let mut attributes = Vec::new();
         for attribute in start.attributes().with_checks(false).take(NODES_MAX) {
             let attribute = attribute.ok()?;
-            let value = String::from_utf8_lossy(&attribute.value);
             // Some exporters leave an ampersand in a URL as it is.
-            let value = unescape(&value).map_or_else(|_| value.to_string(), Into::into);
+            let value = unescape(&attribute.value).map_or_else(|_| attribute.value.to_string(), Into::into);
             if attribute.key.as_namespace_binding().is_none() {
-                attributes.push((lower(attribute.key.local_name().as_ref()), value));
+                attributes.push((attribute.key.local_name().as_ref().to_ascii_lowercase(), value));
             }
         }
-        Some(Self { name: lower(start.local_name().as_ref()), attributes, ..Self::default() })
+        Some(Self { name: start.local_name().as_ref().to_ascii_lowercase(), attributes, ..Self::default() })
     }
 
     /// The value of an attribute; empty if it has none.
@@ -131,11 +129,11 @@ pub fn parse(text: &str) -> Result<Element, MalformedXml> {
                 parent.children.push(element);
                 continue;
             }
-            Event::Text(text) => String::from_utf8_lossy(&text).into_owned(),
-            Event::CData(text) => String::from_utf8_lossy(&text).into_owned(),
+            Event::Text(text) => text.to_string(),
+            Event::CData(text) => text.to_string(),
             Event::GeneralRef(reference) => match reference.resolve_char_ref() {
                 Ok(Some(letter)) => letter.to_string(),
-                _ => resolve_predefined_entity(&String::from_utf8_lossy(&reference)).unwrap_or_default().to_owned(),
+                _ => resolve_predefined_entity(&reference).unwrap_or_default().to_owned(),
             },
             // The nesting is too deep, or the text ends before the root does.
             Event::Start(_) | Event::Eof => return Err(malformed()),

@@ -34,7 +34,6 @@ use crate::control_protocol::{self, MessageHeader};
 const OOM_SCORE_ABOVE_DAEMON: i32 = 500;
 
 /// Serves an [`crate::RbdWorker`] until that is gone. Returns only if it cannot start.
-#[must_use]
 pub fn run_worker() -> ExitCode {
     // A panic on any thread leaves a request without its reply.
     let report_panic = std::panic::take_hook();

@@ -5,10 +5,10 @@
 
 use std::{collections::BTreeMap, fmt, num::ParseIntError, str::FromStr};
 
-use jiff::{Timestamp, tz::TimeZone};
+use jiff::Timestamp;
 use rayon::prelude::*;
 use rustic_core::{
-    FileType, Id,
+    FileType, Id, jiff as rustic_jiff,
     repofile::{SnapshotFile, SnapshotId, SnapshotSummary},
 };
 
@@ -99,8 +99,11 @@ impl Backup {
         let mut summary = SnapshotSummary::default();
         summary.total_bytes_processed = disk_bytes;
         summary.data_added_packed = added_bytes;
+        // rustic has an older version of jiff.
+        let time =
+            rustic_jiff::Timestamp::from_nanosecond(metadata.time.as_nanosecond()).expect("both have the same range");
         let mut snapshot = SnapshotFile {
-            time: metadata.time.to_zoned(TimeZone::UTC),
+            time: time.to_zoned(rustic_jiff::tz::TimeZone::UTC),
             program_version: concat!("pollux ", env!("CARGO_PKG_VERSION")).into(),
             tree: tree.into(),
             hostname: metadata.vm.clone(),
@@ -144,7 +147,7 @@ impl Backup {
             vm: snapshot.hostname.clone(),
             vm_uuid: value(VM_UUID)?.into(),
             job: value(JOB).map(Into::into),
-            time: snapshot.time.timestamp(),
+            time: Timestamp::from_nanosecond(snapshot.time.timestamp().as_nanosecond()).ok()?,
             quiesced: snapshot.tags.contains(QUIESCED),
         };
         // Older versions of restic drop the summary when they rewrite a snapshot.

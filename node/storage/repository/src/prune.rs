@@ -39,7 +39,7 @@ impl Repository {
     /// [`RepositoryError::Locked`], or a failure of the storage. [`RepositoryError::Inconsistent`] if a backup lacks
     /// data; nothing is removed until that backup is repaired or deleted.
     pub fn prune(&self, deletion_delay: Duration) -> Result<PruneReport, RepositoryError> {
-        let delay = jiff::Span::try_from(deletion_delay).map_err(RepositoryError::encoding)?;
+        let delay = rustic_core::jiff::Span::try_from(deletion_delay).map_err(RepositoryError::encoding)?;
         self.prune_with(PruneOptions::default().keep_delete(delay))
     }
 
@@ -50,7 +50,7 @@ impl Repository {
     /// As for [`Self::prune`].
     pub fn prune_now(&self) -> Result<PruneReport, RepositoryError> {
         let options = PruneOptions::default()
-            .keep_delete(jiff::Span::new())
+            .keep_delete(rustic_core::jiff::Span::new())
             .instant_delete(true)
             .max_unused(LimitOption::Percentage(0))
             .max_repack(LimitOption::Unlimited);

@@ -11,7 +11,7 @@ use std::{
 };
 
 use jiff::{
-    Timestamp, Zoned,
+    Timestamp, ZonedDateTime,
     civil::Date,
     tz::{Offset, TimeZone},
 };
@@ -58,7 +58,7 @@ enum Period {
 
 impl Unit {
     /// `None`: every backup counts by itself.
-    fn period(self, time: &Zoned) -> Option<Period> {
+    fn period(self, time: &ZonedDateTime) -> Option<Period> {
         match self {
             Self::Last => None,
             Self::Hour => Some(Period::Hour(time.date(), time.hour(), time.offset())),
@@ -173,7 +173,7 @@ impl RetentionPolicy {
         let mut kept = BTreeSet::new();
         for (count, (unit, _)) in self.counts.iter().zip(UNITS) {
             let Some(count) = count else { continue };
-            let period = |backup: &Backup| unit.period(&backup.metadata.time.to_zoned(zone.clone()));
+            let period = |backup: &Backup| unit.period(&backup.metadata.time.to_zoned_datetime(zone.clone()));
             let share_a_period =
                 |newer: &&Backup, older: &&Backup| period(newer).is_some_and(|own| period(older) == Some(own));
             let newest_of_each_period = newest_first.chunk_by(share_a_period).map(|backups| &backups[0]);

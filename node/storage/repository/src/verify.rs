@@ -146,7 +146,7 @@ impl Repository {
         let stored = self.pack_sizes()?;
 
         let sample_size = (indexed.len() * usize::from(percent)).div_ceil(100);
-        let sample = indexed.keys().copied().choose_multiple(&mut rand::thread_rng(), sample_size);
+        let sample = indexed.keys().copied().sample(&mut rand::rng(), sample_size);
         let mut chosen = BTreeSet::from_iter(sample);
         for (id, (size, kind)) in &indexed {
             let is_missing_or_resized = stored.get(id) != Some(size);

@@ -5,7 +5,7 @@
 use std::fs;
 
 use pollux_repository::{Backup, BackupId, Repository};
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 
 use crate::fixture::*;
 
@@ -42,8 +42,8 @@ fn verification_names_exactly_the_backups_that_do_not_restore() {
     for case in 0..CASES {
         vault.run("rm -r vault; cp -a intact vault");
         let file = files.choose(&mut rng).unwrap();
-        let at = rng.gen_range(0..fs::metadata(file).unwrap().len());
-        let damage = rng.gen_range(0..if vault.relative(file).starts_with("snapshots") { 2 } else { 3 });
+        let at = rng.random_range(0..fs::metadata(file).unwrap().len());
+        let damage = rng.random_range(0..if vault.relative(file).starts_with("snapshots") { 2 } else { 3 });
         match damage {
             0 => flip_bit(file, at),
             1 => fs::File::options().write(true).open(file).unwrap().set_len(at).unwrap(),

@@ -13,7 +13,7 @@ use pollux_repository::{
     Backup, BackupId, BackupMetadata, BackupWriter, CHUNK_BYTES, RecoveryKey, Repository, RepositoryError,
     RepositoryLocation, StoreOptions,
 };
-use rand::{RngCore, SeedableRng, rngs::StdRng};
+use rand::{Rng, SeedableRng, rngs::StdRng};
 use tempfile::TempDir;
 
 pub(crate) const CHUNK: usize = 512 << 10;

@@ -13,7 +13,7 @@ use percent_encoding::percent_decode_str;
 use pollux_image::{FileSlice, ImageFile};
 use russh_sftp::{
     client::{RawSftpSession, error::Error as SftpError},
-    protocol::{FileAttributes, OpenFlags, StatusCode},
+    protocol::{FileAttributes, OpenFlags, SftpHandle, StatusCode},
 };
 use tokio::{
     process::{Child, Command},
@@ -165,7 +165,7 @@ impl FileSystem for SftpFiles {
 
 struct SftpFile {
     files: SftpFiles,
-    handle: String,
+    handle: SftpHandle,
 }
 
 impl fmt::Debug for SftpFile {

@@ -221,7 +221,7 @@ async fn check_stale_session(fault: Option<InjectedFencingDefect>) -> Result<(),
 
 async fn check_drain(fault: Option<InjectedFencingDefect>, leaves: bool) -> Result<(), String> {
     let (fixture, stalled, older) = with_pending_write(fault).await;
-    let older = Some(older).filter(|_| !leaves);
+    let older = (!leaves).then_some(older);
     let newer = claim(1, 5);
     let mut opening = pin!(fixture.open(&newer));
     for _ in 0..20 {

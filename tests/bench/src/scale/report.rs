@@ -46,7 +46,7 @@ pub(crate) fn table(rows: &[ScaleRow]) -> String {
     header.extend(columns.iter().map(|column| format!("{} VMs", column[0].vms)));
     header.push("goal".to_owned());
     let mut table = Table::new();
-    table.load_preset(NOTHING).set_header(header);
+    table.load_style(NOTHING).set_header(header);
 
     // The first column determines the metrics and their order.
     for ScaleRow { metric, goal, .. } in columns.first().copied().unwrap_or_default() {

@@ -126,7 +126,7 @@ impl ProtocolSimWorld {
         let host = &self.nodes[node];
         let kept = host.kept.get(&vm).filter(|kept| kept.boot == host.boot)?;
         let forgets = [ProtocolNegativeControl::GuestsForgotten, ProtocolNegativeControl::RescuedGuestsForgotten];
-        Some(kept.generation).filter(|_| self.settings.control.is_none_or(|control| !forgets.contains(&control)))
+        self.settings.control.is_none_or(|control| !forgets.contains(&control)).then_some(kept.generation)
     }
 
     /// Launches a machine from a kept guest.

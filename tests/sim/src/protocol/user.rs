@@ -89,7 +89,7 @@ impl ProtocolSimWorld {
             }
             (VmOwnershipPhase::Stopped { .. }, 0..60) => {
                 let home = self.pick_node();
-                set_desired(DesiredVmState::Running, Some(home).filter(|_| self.rng.chance(500)))
+                set_desired(DesiredVmState::Running, self.rng.chance(500).then_some(home))
             }
             (VmOwnershipPhase::Stopped { .. }, 60..65) => Some(Command::Vm(VmCommand::DeleteVm { vm: vm.id })),
             (_, 75..85) => set_desired(DesiredVmState::Stopped { force: self.rng.chance(500) }, None),

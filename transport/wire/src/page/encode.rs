@@ -226,7 +226,7 @@ impl PageEncoder {
 
     /// Writes the runs to the start of a frame's body.
     fn write_runs(&self, body: &mut [u8]) {
-        for (slot, run) in body.chunks_exact_mut(RUN_BYTES).zip(&self.runs) {
+        for (slot, run) in body.as_chunks_mut::<RUN_BYTES>().0.iter_mut().zip(&self.runs) {
             let raw = PageRunWireHeader {
                 first: U64::new(run.first),
                 pages: U32::new(run.pages),
@@ -307,5 +307,5 @@ fn new_buffer() -> Vec<u8> {
 
 fn is_zero(page: &[u8; PAGE_BYTES]) -> bool {
     // Most non-zero pages differ in their first words. Words of 16 bytes let the compiler use vector instructions.
-    page.chunks_exact(16).all(|word| word == [0; 16])
+    page.as_chunks::<16>().0.iter().all(|word| *word == [0; 16])
 }

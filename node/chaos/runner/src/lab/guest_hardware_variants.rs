@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 
 use crate::lab::guest_definitions::{LabGuestProtection, LabVmDefinition};
 
@@ -45,7 +45,7 @@ pub fn choose(seed: u64, guests: &[LabVmDefinition]) -> Vec<Hardware> {
         let able: Vec<usize> = (0..guests.len()).filter(can_have).collect();
         let certain = able.choose(&mut random).copied();
         for guest in able {
-            let gets_feature = Some(guest) == certain || random.gen_ratio(1, 4);
+            let gets_feature = Some(guest) == certain || random.random_ratio(1, 4);
             if !gets_feature {
                 continue;
             }

@@ -92,7 +92,7 @@ impl Drop for LabelLinearizabilityProbe {
 
 impl LabelLinearizabilityClient {
     async fn run(self) {
-        for round in self.number.. {
+        for round in self.number..=usize::MAX {
             let node = LABELLED[round / WRITES_EVERY % LABELLED.len()];
             if round.is_multiple_of(WRITES_EVERY) {
                 self.write(node).await;

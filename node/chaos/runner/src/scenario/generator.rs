@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pollux_lab::LabLinkSelector;
 use pollux_state::chaos::FaultKind;
-use rand::{Rng, seq::SliceRandom as _};
+use rand::{RngExt, seq::IndexedRandom as _};
 
 use crate::{
     lab::guest_definitions::{GUESTS, LabGuestProtection},
@@ -58,7 +58,7 @@ pub struct FaultRoundGenerator<R> {
     rounds: u32,
 }
 
-impl<R: Rng> FaultRoundGenerator<R> {
+impl<R: RngExt> FaultRoundGenerator<R> {
     /// For a lab of so many nodes, at least two, with the first `vms` of all guests.
     #[must_use]
     pub fn new(random: R, nodes: u8, vms: usize) -> Self {
@@ -82,29 +82,29 @@ impl<R: Rng> FaultRoundGenerator<R> {
     }
 
     fn fault(&mut self) -> Fault {
-        let node = self.random.gen_range(1..=self.nodes);
-        if self.has_shared_storage && self.random.gen_ratio(1, 3) {
-            let defect = StorageDefect::ALL[self.random.gen_range(0..StorageDefect::ALL.len())];
+        let node = self.random.random_range(1..=self.nodes);
+        if self.has_shared_storage && self.random.random_ratio(1, 3) {
+            let defect = StorageDefect::ALL[self.random.random_range(0..StorageDefect::ALL.len())];
             return Fault::Storage {
                 node,
                 defect,
-                duration: Duration::from_secs(self.random.gen_range(1..=STORAGE_S_MAX)),
+                duration: Duration::from_secs(self.random.random_range(1..=STORAGE_S_MAX)),
             };
         }
-        match self.random.gen_range(0..7 + INTERNAL_FAULTS.len()) {
+        match self.random.random_range(0..7 + INTERNAL_FAULTS.len()) {
             0 => Fault::Kill { node, duration: self.seconds(DEAD_S_MAX) },
-            1 => Fault::Pause { node, with_guests: self.random.gen_bool(0.5), duration: self.seconds(PAUSE_S_MAX) },
+            1 => Fault::Pause { node, with_guests: self.random.random_bool(0.5), duration: self.seconds(PAUSE_S_MAX) },
             2 | 3 => Fault::Cut { cable: self.cable(node), duration: self.seconds(CUT_S_MAX) },
             4 => {
-                let guest = self.random.gen_range(0..self.vms);
-                let copy = GUESTS[guest].protection == LabGuestProtection::Lockstep && self.random.r#gen();
+                let guest = self.random.random_range(0..self.vms);
+                let copy = GUESTS[guest].protection == LabGuestProtection::Lockstep && self.random.random();
                 Fault::KillVm { guest, copy }
             }
             5 => Fault::Restart { node },
             6 => Fault::Crash { node },
             internal => {
                 let kind = INTERNAL_FAULTS[internal - 7];
-                let of_log = kind.is_storage_fault() && self.random.gen_ratio(1, 3);
+                let of_log = kind.is_storage_fault() && self.random.random_ratio(1, 3);
                 Fault::Internal { node, kind, of_log, duration: self.seconds(INTERNAL_S_MAX) }
             }
         }
@@ -112,8 +112,8 @@ impl<R: Rng> FaultRoundGenerator<R> {
 
     fn cable(&mut self, node: u8) -> LabLinkSelector {
         // Any other node, wrapping around.
-        let other = (node - 1 + self.random.gen_range(1..self.nodes)) % self.nodes + 1;
-        match self.random.gen_range(0..3) {
+        let other = (node - 1 + self.random.random_range(1..self.nodes)) % self.nodes + 1;
+        match self.random.random_range(0..3) {
             0 => LabLinkSelector::All(node),
             1 => LabLinkSelector::Between(node, other),
             _ => LabLinkSelector::OneWay { from: node, to: other },
@@ -129,34 +129,34 @@ impl<R: Rng> FaultRoundGenerator<R> {
     }
 
     fn start_delay(&mut self) -> Duration {
-        Duration::from_millis(self.random.gen_range(0..START_DELAY_MS_MAX))
+        Duration::from_millis(self.random.random_range(0..START_DELAY_MS_MAX))
     }
 
     fn job(&mut self, kind: ChaosOperatorJobKind) -> ChaosScenarioOperatorJob {
-        let mut guest = self.random.gen_range(0..self.vms);
+        let mut guest = self.random.random_range(0..self.vms);
         // Favour lockstep, where the most can go wrong. A failover needs it.
         if let Some(in_lockstep) = GUESTS.iter().position(|guest| guest.protection == LabGuestProtection::Lockstep)
-            && (kind == ChaosOperatorJobKind::Failover || self.random.gen_bool(0.25))
+            && (kind == ChaosOperatorJobKind::Failover || self.random.random_bool(0.25))
         {
             guest = in_lockstep;
         }
 
         let after = self.start_delay();
-        let seed = self.random.r#gen();
+        let seed = self.random.random();
         ChaosScenarioOperatorJob { kind, guest, after, seed }
     }
 }
 
-impl<R: Rng> Iterator for FaultRoundGenerator<R> {
+impl<R: RngExt> Iterator for FaultRoundGenerator<R> {
     type Item = PlannedFaultRound;
 
     fn next(&mut self) -> Option<PlannedFaultRound> {
         self.rounds += 1;
         let fault = self.fault();
         let after = self.start_delay();
-        let count = self.random.gen_range(2..=3);
+        let count = self.random.random_range(2..=3);
         let kinds: Vec<ChaosOperatorJobKind> =
-            ChaosOperatorJobKind::ALL.choose_multiple(&mut self.random, count).copied().collect();
+            ChaosOperatorJobKind::ALL.sample(&mut self.random, count).copied().collect();
         let jobs = kinds.into_iter().map(|kind| self.job(kind)).collect();
         Some(PlannedFaultRound { number: self.rounds, text: fault.text(), fault, after, jobs, command: None })
     }

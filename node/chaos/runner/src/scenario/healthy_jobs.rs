@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use crate::{
     lab::guest_definitions::{LabGuestProtection, LabVmDefinition},
@@ -42,9 +42,9 @@ impl HealthyJobs {
         let job = |kind| {
             let guest = match in_lockstep {
                 Some(guest) if kind == ChaosOperatorJobKind::Failover => guest,
-                _ => random.gen_range(0..guests.len()),
+                _ => random.random_range(0..guests.len()),
             };
-            ChaosScenarioOperatorJob { kind, guest, after: Duration::ZERO, seed: random.r#gen() }
+            ChaosScenarioOperatorJob { kind, guest, after: Duration::ZERO, seed: random.random() }
         };
         kinds.into_iter().map(job).collect()
     }

@@ -3,7 +3,7 @@
 //! The daemon announces its exit in the log. Of several that exit together, the last to do so therefore knows of all
 //! the others. One that finds that no quorum will be left has the guests that need one shut down while it still votes.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use pollux_leader::ha_restart::down_nodes;
 use pollux_raft::{LinearizableReadError, LivenessQueryError};
@@ -52,7 +52,7 @@ impl HostExit {
     }
 
     /// Announces the exit, and keeps the verdict current: other nodes may exit or fail at any time.
-    pub(crate) async fn coordinate(&self) -> Infallible {
+    pub(crate) async fn coordinate(&self) -> ! {
         let mut last_quorum = Instant::now();
         loop {
             let verdict = match self.check().await {

@@ -5,7 +5,6 @@
 //! count as hung: it could not be killed, and a rescuer may need the same disk.
 
 use std::{
-    convert::Infallible,
     fs, io,
     path::Path,
     sync::{
@@ -33,13 +32,13 @@ struct RuntimeProgress {
 ///
 /// # Errors
 /// The thread that feeds it cannot be started.
-pub(super) async fn feed() -> io::Result<Infallible> {
+pub(super) async fn feed() -> io::Result<!> {
     let Some(timeout) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
     watch_runtime(timeout / CHECKS_PER_TIMEOUT, || notify(&[NotifyState::Watchdog])).await
 }
 
 /// Calls `feed` on a thread of its own after each `interval` in which the runtime has made progress.
-async fn watch_runtime(interval: Duration, feed: impl Fn() + Send + 'static) -> io::Result<Infallible> {
+async fn watch_runtime(interval: Duration, feed: impl Fn() + Send + 'static) -> io::Result<!> {
     let progress = Arc::new(RuntimeProgress::default());
     let watched = Arc::downgrade(&progress);
     thread::Builder::new().name("watchdog".to_owned()).spawn(move || feed_while_healthy(&watched, interval, feed))?;
@@ -47,11 +46,11 @@ async fn watch_runtime(interval: Duration, feed: impl Fn() + Send + 'static) -> 
     let on_workers = progress.clone();
     #[expect(clippy::disallowed_methods, reason = "its handle aborts it")]
     let _task = AbortOnDropHandle::new(tokio::spawn(async move { report(&on_workers.workers, interval).await }));
-    Ok(report(&progress.main_thread, interval).await)
+    report(&progress.main_thread, interval).await
 }
 
 /// Sets the flag twice between two checks, for ever.
-async fn report(has_run: &AtomicBool, interval: Duration) -> Infallible {
+async fn report(has_run: &AtomicBool, interval: Duration) -> ! {
     loop {
         has_run.store(true, Ordering::Relaxed);
         tokio::time::sleep(interval / 2).await;

@@ -14,7 +14,7 @@
 //! Each console is one task. On the owner it belongs to the VM registry and ends with it; if the console came over the
 //! link, it belongs to the endpoint.
 
-use std::{convert::Infallible, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -191,7 +191,7 @@ impl<'a> ConsoleSession<'a> {
         mut self,
         mut input: impl AsyncRead + Unpin,
         output: &mut ConsoleFrameWriter<impl AsyncWrite + Unpin>,
-    ) -> Result<Infallible, ConsoleClosed> {
+    ) -> Result<!, ConsoleClosed> {
         let Some(_attached) = self.port.attach() else {
             return Err(ConsoleClosed::permanent(format!("{CONSOLES_MAX} users are attached to this console already")));
         };

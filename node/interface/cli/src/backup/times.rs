@@ -1,7 +1,7 @@
 //! Times and durations, as users type them.
 
 use jiff::{
-    Timestamp, Zoned,
+    Timestamp, ZonedDateTime,
     civil::{Date, DateTime, Time},
     tz::TimeZone,
 };
@@ -27,7 +27,7 @@ fn parse(text: &str, zone: &TimeZone) -> Option<u64> {
     let clock = after_date.split(['Z', 'z', '+', '-', '[']).next().unwrap_or_default();
     let end_ms = if clock.is_empty() {
         let next_day = text.parse::<Date>().ok()?.tomorrow().ok()?;
-        let midnight = next_day.to_datetime(Time::midnight()).to_zoned(zone.clone()).ok()?;
+        let midnight = next_day.to_datetime(Time::midnight()).to_zoned_datetime(zone.clone()).ok()?;
         midnight.timestamp().as_millisecond()
     } else {
         let has_seconds = clock.matches(':').count() == 2;
@@ -42,11 +42,11 @@ fn parse_instant(text: &str, zone: &TimeZone) -> Option<Timestamp> {
     if let Ok(timestamp) = text.parse::<Timestamp>() {
         return Some(timestamp);
     }
-    if let Ok(zoned) = text.parse::<Zoned>() {
+    if let Ok(zoned) = text.parse::<ZonedDateTime>() {
         return Some(zoned.timestamp());
     }
     let local = text.parse::<DateTime>().ok()?;
-    Some(local.to_zoned(zone.clone()).ok()?.timestamp())
+    Some(local.to_zoned_datetime(zone.clone()).ok()?.timestamp())
 }
 
 #[cfg(test)]

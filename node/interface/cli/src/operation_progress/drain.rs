@@ -17,6 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const STALL_THRESHOLD: Duration = Duration::from_secs(15);
 
 /// Prints the remaining VMs as they change, and their blockers if none leaves for a while.
+#[expect(clippy::result_large_err, reason = "it is returned once, and the operation in it is as large as the result")]
 pub(super) async fn wait_for_end(
     client: &ApiClient,
     first: OperationView,

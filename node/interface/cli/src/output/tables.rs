@@ -86,7 +86,7 @@ fn render(head: Option<&[String]>, right: &[usize], mut rows: Vec<Vec<String>>, 
         fit(head, &mut rows, usize::from(width));
     }
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
+    table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     if let Some(head) = head {
         table.set_header(head);
     }

@@ -9,7 +9,7 @@
 //! reached the guest is resent after a migration. After a broken connection it is discarded, since the guest may be a
 //! different one.
 
-use std::{collections::VecDeque, convert::Infallible, io::IsTerminal, time::Duration};
+use std::{collections::VecDeque, io::IsTerminal, time::Duration};
 
 use clap::Args;
 use pollux_api::{
@@ -153,7 +153,7 @@ struct ConsoleSession<'a> {
 }
 
 impl ConsoleSession<'_> {
-    async fn run(&mut self, first: ConsoleConnection, terminal: bool) -> Result<Infallible, ConsoleSessionEnd> {
+    async fn run(&mut self, first: ConsoleConnection, terminal: bool) -> Result<!, ConsoleSessionEnd> {
         if terminal {
             let key = self.escape.name().unwrap_or_else(|| "only a signal".to_owned());
             self.notify(&format!("console of {}: {key} detaches", self.name));

@@ -35,7 +35,7 @@ pub(super) fn required_len(tables: &mut ImageTableReader<'_>, size: u64) -> Resu
     let l1_table = tables.directory(l1_offset, needed, 8)?;
     let mut at = 0;
     let mut end = 0;
-    for entry in l1_table.chunks_exact(8) {
+    for entry in l1_table.as_chunks::<8>().0 {
         let l2_offset = be64(entry, 0).unwrap_or_default() & OFFSET;
         if l2_offset != 0 {
             let disk_bytes = (size - at).min(bytes_per_l2_table);

@@ -44,7 +44,7 @@ pub(super) fn required_len(tables: &mut ImageTableReader<'_>, size: u64) -> Resu
     let directory = tables.directory(directory_sector.saturating_mul(SECTOR), size.div_ceil(bytes_per_table), 4)?;
     let mut at = 0;
     let mut last = VmdkGrain::default();
-    for entry in directory.chunks_exact(4) {
+    for entry in directory.as_chunks::<4>().0 {
         let table_offset = u64::from(le32(entry, 0).unwrap_or_default()) * SECTOR;
         if table_offset != 0 {
             let disk_bytes = (size - at).min(bytes_per_table);
@@ -95,7 +95,7 @@ fn last_grain(
     let table = tables.read(offset, size.div_ceil(grain) * 4)?;
     let mut left = size;
     let mut last = VmdkGrain::default();
-    for entry in table.chunks_exact(4) {
+    for entry in table.as_chunks::<4>().0 {
         let sector = le32(entry, 0).unwrap_or_default();
         if sector >= FIRST_GRAIN {
             last = last.max(VmdkGrain { offset: u64::from(sector) * SECTOR, bytes: left.min(grain) });

@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use rand::RngCore as _;
+use rand::Rng as _;
 use rustix::{
     fs::{Advice, Mode, OFlags, fadvise, statvfs},
     io::Errno,
@@ -193,7 +193,7 @@ fn grow_reserve(path: &Path, bytes: u64, pending: &PendingOperation) -> io::Resu
     let mut step = vec![0; RESERVE_STEP_BYTES];
     for offset in (file.metadata()?.len()..bytes).step_by(RESERVE_STEP_BYTES) {
         // Zeros would take no space on a file system that compresses.
-        rand::thread_rng().fill_bytes(&mut step);
+        rand::rng().fill_bytes(&mut step);
         file.write_all_at(&step, offset)?;
         file.sync_data()?;
         pending.note_progress();

@@ -159,7 +159,7 @@ impl PointInTime {
 
         let bytes = ReadSegment::data_bytes(&segments);
         let take = |room: u64| room.checked_sub(bytes);
-        if self.scratch.room.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_err() {
+        if self.scratch.room.try_update(Ordering::Relaxed, Ordering::Relaxed, take).is_err() {
             return Err(PointInTimeError::ScratchFull);
         }
 

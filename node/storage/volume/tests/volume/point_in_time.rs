@@ -4,7 +4,7 @@ use std::sync::atomic::AtomicU64;
 
 use pollux_mirror::{ChangeId, DIRTY_CHUNK_BYTES, VolumeChunkSet};
 use pollux_volume::{BARRIER_TIMEOUT, BarrierError, PointInTime, PointInTimeError, PointInTimeRequest, ScratchFile};
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
 
@@ -36,9 +36,9 @@ async fn first_backup(volume: &mut Volume, handle: &VolumeHandle, room: u64) -> 
 
 /// Makes a random write, of data or zeros, to the volume and to `content`.
 async fn change(volume: &mut Volume, content: &mut [u8], random: &mut StdRng) {
-    let offset = random.gen_range(0..content.len() / 4096) * 4096;
-    let bytes = (4096 << random.gen_range(0..10)).min(content.len() - offset);
-    let byte = random.gen_range(0..4) * 50;
+    let offset = random.random_range(0..content.len() / 4096) * 4096;
+    let bytes = (4096 << random.random_range(0..10)).min(content.len() - offset);
+    let byte = random.random_range(0..4) * 50;
     content[offset..][..bytes].fill(byte);
     if byte == 0 {
         let offset = offset as u64;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pollux_state::chaos::FaultKind;
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
+use rand::{RngExt as _, SeedableRng as _, rngs::Xoshiro256PlusPlus, seq::IndexedRandom as _};
 
 use super::{FaultTarget, ScenarioFaultEntry};
 use crate::{
@@ -20,7 +20,7 @@ const AFTER_MS_MAX: u64 = 6_000;
 /// A seeded source of random faults.
 #[derive(Clone, Debug)]
 pub struct FaultRandomizer {
-    random: StdRng,
+    random: Xoshiro256PlusPlus,
     /// The kinds that are chosen, each as often as it is here.
     kinds: Vec<ScenarioFaultEntry>,
     /// Those of them whose turn has not come yet: all are used up before any is dealt again.
@@ -33,7 +33,7 @@ impl FaultRandomizer {
     /// For a cluster of these nodes and VMs.
     #[must_use]
     pub fn new(seed: u64, nodes: &[String], vms: &[WatchedVmRecord]) -> Self {
-        let random = StdRng::seed_from_u64(seed);
+        let random = Xoshiro256PlusPlus::seed_from_u64(seed);
         Self {
             random,
             kinds: KINDS.map(ScenarioFaultEntry::new).into(),
@@ -64,10 +64,10 @@ impl FaultRandomizer {
         if self.left.is_empty() {
             self.left.clone_from(&self.kinds);
         }
-        let bare = self.left.swap_remove(self.random.gen_range(0..self.left.len()));
+        let bare = self.left.swap_remove(self.random.random_range(0..self.left.len()));
         let fault = bare.fault;
-        let with_vms = fault == FaultKind::Pause && self.random.gen_bool(0.5);
-        let of_log = fault.is_storage_fault() && self.random.gen_ratio(1, 3);
+        let with_vms = fault == FaultKind::Pause && self.random.random_bool(0.5);
+        let of_log = fault.is_storage_fault() && self.random.random_ratio(1, 3);
         self.complete(&ScenarioFaultEntry { with_vms, of_log, ..bare })
     }
 
@@ -78,19 +78,19 @@ impl FaultRandomizer {
             None if entry.lasts() => Some(self.seconds()),
             written => written,
         };
-        let after = entry.after.unwrap_or_else(|| Duration::from_millis(self.random.gen_range(0..AFTER_MS_MAX)));
+        let after = entry.after.unwrap_or_else(|| Duration::from_millis(self.random.random_range(0..AFTER_MS_MAX)));
         ScenarioFaultEntry { on: Some(on), duration, after: Some(after), ..entry.clone() }
     }
 
     fn seconds(&mut self) -> Duration {
-        Duration::from_secs(self.random.gen_range(1..=DURATION_S_MAX))
+        Duration::from_secs(self.random.random_range(1..=DURATION_S_MAX))
     }
 
     /// In half of all cases the owner of a protected VM: that is what protection is for.
     fn target(&mut self, fault: FaultKind) -> FaultTarget {
         // `kill-vm` needs a target that names a VM.
         let choices = if fault == FaultKind::KillVm { 4 } else { 6 };
-        let chosen = match self.random.gen_range(0..choices) {
+        let chosen = match self.random.random_range(0..choices) {
             0..=2 => self.vm(|protection| protection != LabGuestProtection::None).map(FaultTarget::Owner),
             3 => self.vm(|protection| protection == LabGuestProtection::Lockstep).map(FaultTarget::Secondary),
             4 if fault == FaultKind::Cut => self.cable(),
@@ -110,8 +110,12 @@ impl FaultRandomizer {
     }
 
     fn cable(&mut self) -> Option<FaultTarget> {
-        let ends: Vec<String> = self.nodes.choose_multiple(&mut self.random, 2).cloned().collect();
+        let ends: Vec<String> = self.nodes.sample(&mut self.random, 2).cloned().collect();
         let [from, to] = <[String; 2]>::try_from(ends).ok()?;
-        Some(if self.random.gen_bool(0.5) { FaultTarget::Between(from, to) } else { FaultTarget::Towards { from, to } })
+        Some(if self.random.random_bool(0.5) {
+            FaultTarget::Between(from, to)
+        } else {
+            FaultTarget::Towards { from, to }
+        })
     }
 }

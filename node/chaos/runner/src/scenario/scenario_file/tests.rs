@@ -1,6 +1,6 @@
 use std::collections::BTreeSet;
 
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
 use crate::{fixtures::watched_vms, lab::guest_definitions::LabGuestProtection};
@@ -132,15 +132,15 @@ fn an_error_says_what_where_and_what_to_do() {
 }
 
 fn choose<T: Clone>(random: &mut StdRng, of: &[T]) -> T {
-    of[random.gen_range(0..of.len())].clone()
+    of[random.random_range(0..of.len())].clone()
 }
 
 fn maybe<T>(random: &mut StdRng, value: T) -> Option<T> {
-    random.gen_bool(0.5).then_some(value)
+    random.random_bool(0.5).then_some(value)
 }
 
 fn time(random: &mut StdRng) -> Duration {
-    Duration::from_millis(random.gen_range(1_000..=600_000))
+    Duration::from_millis(random.random_range(1_000..=600_000))
 }
 
 fn target(random: &mut StdRng, fault: FaultKind) -> FaultTarget {
@@ -159,7 +159,7 @@ fn target(random: &mut StdRng, fault: FaultKind) -> FaultTarget {
 fn random_file(random: &mut StdRng) -> ScenarioFile {
     let entry = |random: &mut StdRng| {
         let site = choose(random, &SiteFault::ALL);
-        let site = random.gen_ratio(1, 4).then_some(site);
+        let site = random.random_ratio(1, 4).then_some(site);
         let bare = site.map_or(ScenarioFaultEntry::new(choose(random, &FaultKind::ALL)), ScenarioFaultEntry::at_site);
         let fault = bare.fault;
         let on = target(random, fault);
@@ -170,8 +170,8 @@ fn random_file(random: &mut StdRng) -> ScenarioFile {
             on: if fault == FaultKind::KillVm { Some(on) } else { maybe(random, on) },
             duration: bare.lasts().then_some(time(random)),
             after: Some(time(random)),
-            with_vms: fault == FaultKind::Pause && random.gen_bool(0.5),
-            of_log: fault.is_storage_fault() && random.gen_bool(0.5),
+            with_vms: fault == FaultKind::Pause && random.random_bool(0.5),
+            of_log: fault.is_storage_fault() && random.random_bool(0.5),
             command: maybe(random, words.to_owned()),
         }
     };
@@ -184,8 +184,8 @@ fn random_file(random: &mut StdRng) -> ScenarioFile {
         let stop = time(random);
         ScenarioWatchedVm { vm: "web".into(), at: choose(random, &addresses), stop: maybe(random, stop) }
     };
-    let seed = random.r#gen();
-    let again_ms = random.gen_range(1..=3_600_000);
+    let seed = random.random();
+    let again_ms = random.random_range(1..=3_600_000);
     ScenarioFile {
         seed: maybe(random, seed),
         within: OutageLimits { again_ms, ..OutageLimits::default() },
@@ -193,14 +193,14 @@ fn random_file(random: &mut StdRng) -> ScenarioFile {
             let address = choose(random, &addresses);
             maybe(random, address)
         },
-        watches: (0..random.gen_range(0..3)).map(|_| watch(random)).collect(),
+        watches: (0..random.random_range(0..3)).map(|_| watch(random)).collect(),
         canaries: {
             let gateway = maybe(random, [192, 0, 2, 1].into());
             [LabGuestProtection::Lockstep, LabGuestProtection::Restart].map(|protection| canary(protection, gateway))
-                [..random.gen_range(0..3)]
+                [..random.random_range(0..3)]
                 .to_vec()
         },
-        faults: (0..random.gen_range(0..5)).map(|_| entry(random)).collect(),
+        faults: (0..random.random_range(0..5)).map(|_| entry(random)).collect(),
     }
 }
 
@@ -218,9 +218,9 @@ fn corrupt_file_errors_have_valid_line_numbers() {
     for seed in 0..2_000 {
         let mut random = StdRng::seed_from_u64(seed);
         let mut letters: Vec<char> = random_file(&mut random).to_string().chars().collect();
-        for _ in 0..random.gen_range(1..4) {
-            let at = random.gen_range(0..letters.len());
-            match random.gen_range(0..3) {
+        for _ in 0..random.random_range(1..4) {
+            let at = random.random_range(0..letters.len());
+            match random.random_range(0..3) {
                 0 => drop(letters.remove(at)),
                 1 => letters[at] = choose(&mut random, &['"', '=', '[', '\n', '0', 'x', '\u{0}', 'ß']),
                 // Enough is left for two more.

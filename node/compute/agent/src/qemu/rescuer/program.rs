@@ -80,7 +80,6 @@ impl RescuerArguments {
 
 /// Saves the guest of a daemon that has died, if that is possible, and kills its machine. Standard input is the mailbox.
 /// The daemon's log has ended with it, so the outcome goes into a note for the next one.
-#[must_use]
 pub fn run_rescuer(arguments: &[OsString]) -> ExitCode {
     let Some(arguments) = RescuerArguments::parse(arguments) else { return ExitCode::FAILURE };
     let RescuerArguments { vm, cgroups, settings } = &arguments;
