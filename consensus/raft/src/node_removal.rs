@@ -131,6 +131,7 @@ impl Consensus {
             | Command::SetCephLogin { .. }
             | Command::SetNfsLocation { .. }
             | Command::ReportPoolPath { .. }
+            | Command::ReportGracePeriod { .. }
             | Command::RemovePool { .. }
             | Command::CreateVolume { .. }
             | Command::AdoptImage { .. }

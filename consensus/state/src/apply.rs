@@ -528,6 +528,7 @@ impl LogEntryApplier<'_> {
             Command::SetNfsLocation { pool, nfs } => self.set_nfs_location(*pool, nfs),
             Command::SetCephLogin { pool, monitors, user, key } => self.set_ceph_login(*pool, monitors, user, *key),
             Command::ReportPoolPath { pool, is_lost } => self.record_pool_path(*pool, *is_lost),
+            Command::ReportGracePeriod { pool, is_active } => self.record_grace_period(*pool, *is_active),
             Command::AdoptPool { pool, path } => self.adopt_pool(*pool, path),
             Command::RemovePool { pool } => self.remove_pool(*pool),
             Command::CreateVolume { name, size, pools } => self.create_volume(name, *size, pools),

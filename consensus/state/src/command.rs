@@ -193,6 +193,8 @@ pub enum Command {
     SetNfsLocation { pool: PoolId, nfs: alloc::boxed::Box<crate::shared_pool::NfsPool> },
     /// `proposer` has lost its path to a shared pool that other hosts reach, or has it again.
     ReportPoolPath { pool: PoolId, is_lost: bool },
+    /// `proposer` has found the NFS server of a pool in its grace period, or past it.
+    ReportGracePeriod { pool: PoolId, is_active: bool },
     /// A pool's storage is now attached to `proposer`, which has checked it: the previous host is dead or was
     /// reinstalled.
     AdoptPool {

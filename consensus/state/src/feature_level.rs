@@ -202,7 +202,8 @@ impl Command {
             | Self::AdoptImage { .. }
             | Self::SetCephLogin { .. }
             | Self::SetNfsLocation { .. }
-            | Self::ReportPoolPath { .. } => SHARED_POOLS_SINCE,
+            | Self::ReportPoolPath { .. }
+            | Self::ReportGracePeriod { .. } => SHARED_POOLS_SINCE,
             Self::RewindVolumes { .. } => REWINDS_SINCE,
             Self::RecordAvailability { .. } => AVAILABILITY_SINCE,
             Self::ChangeSettings { .. }

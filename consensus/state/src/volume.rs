@@ -55,6 +55,9 @@ pub struct Pool {
     /// The hosts that have lost their path to a shared pool. Others are the gateways of their volumes.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unreachable_from: BTreeSet<NodeId>,
+    /// True while its NFS server, after a restart, opens a file only for the host that had it open. Gateways stay where they are.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub is_in_grace_period: bool,
 }
 
 /// A virtual disk.
@@ -300,6 +303,7 @@ impl Pool {
             since,
             storage: None,
             unreachable_from: BTreeSet::new(),
+            is_in_grace_period: false,
         }
     }
 
@@ -330,6 +334,7 @@ impl Pool {
             since,
             storage: Some(Box::new(storage.clone())),
             unreachable_from: BTreeSet::new(),
+            is_in_grace_period: false,
         }
     }
 }

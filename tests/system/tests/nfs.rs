@@ -13,10 +13,13 @@ use serde_json::Value;
 use crate::{
     shared_storage::{
         Kind, OUTAGE_TIMEOUT, Storage, add_command, boot, check_guest, has_logged, images, objects, set_full, start,
-        wait_paused,
+        wait_gateway, wait_paused,
     },
     web_ui::submit_dialog,
 };
+
+/// Ganesha's default.
+const GRACE_PERIOD: Duration = Duration::from_secs(90);
 
 #[test]
 fn server_that_keeps_the_hosts_apart_is_refused() {
@@ -49,8 +52,6 @@ fn server_that_keeps_the_hosts_apart_is_refused() {
 #[test]
 #[ignore = "slow: deploy/test --all"]
 fn guest_outlasts_a_server_that_restarts_or_hangs() {
-    /// Ganesha's default.
-    const GRACE_PERIOD: Duration = Duration::from_secs(90);
     let (cluster, mut storage) = start(Kind::Nfs);
     let Storage::Nfs(nfs) = &mut storage else { unreachable!() };
     let (guest, boot) = boot(&cluster);
@@ -82,6 +83,44 @@ fn guest_outlasts_a_server_that_restarts_or_hangs() {
     nfs.set_hung(false);
     guest.hello_within(OUTAGE_TIMEOUT);
     check_guest(&guest, &boot);
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn planned_changes_during_the_grace_period_do_not_stall_the_guest() {
+    let (cluster, mut storage) = start(Kind::Nfs);
+    let Storage::Nfs(nfs) = &mut storage else { unreachable!() };
+    let (guest, boot) = boot(&cluster);
+    let (_, secondary) = cluster.enable_lockstep("n1");
+    let third = if secondary == "n2" { "n3" } else { "n2" };
+    let is_reported = || cluster.run("n1", "cluster status").out.contains("is in its grace period");
+
+    // The server waits for this host's client.
+    nfs.cut_off(&[third]).unwrap();
+    nfs.kill_server().unwrap();
+    nfs.start_server().unwrap();
+    wait_until("the grace period to be reported", is_reported, |is_reported| *is_reported);
+
+    cluster.run("n1", "vm failover web").assert_refused(exit::CONFLICT, &["grace period", "repeat the command"]);
+    let _ = cluster.run("n1", "vm protect web none").code(exit::OK);
+    check_guest(&guest, &boot);
+    let _ = cluster.run("n1", &format!("vm migrate web --to {third}")).code(exit::OK);
+    check_guest(&guest, &boot);
+    let _ = cluster.run("n1", "vm migrate web --to n1").code(exit::OK);
+    check_guest(&guest, &boot);
+    assert!(is_reported(), "the guest has waited for the end of the grace period");
+
+    nfs.cut_off(&[]).unwrap();
+    wait_for(
+        "the grace period to end",
+        2 * GRACE_PERIOD,
+        || if is_reported() { Err("it lasts".into()) } else { Ok(()) },
+    );
+    wait_gateway(&cluster, "the gateway to follow the guest", |gateway| gateway == "n1");
+    cluster.enable_lockstep("n1");
+    let _ = cluster.run("n1", "vm failover web").code(exit::OK);
+    check_guest(&guest, &boot);
+    assert!(!has_logged(&cluster, "a guest I/O request failed"));
 }
 
 #[test]

@@ -249,6 +249,9 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::wrong_phase(vm, "it is about to migrate; it will be protected afterwards"));
         }
         self.state.check_lockstep(&vm.spec)?;
+        if let Some(why) = self.state.reason_to_defer_pairing(&vm.spec) {
+            return Err(Refusal::wrong_phase(vm, why));
+        }
         // A takeover would undo writes of the restore that the log has recorded.
         if let Some(volume) = self.state.restoring_volume_of(&vm.spec) {
             super::restores::check_restored(volume)?;

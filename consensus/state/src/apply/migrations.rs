@@ -75,6 +75,11 @@ impl LogEntryApplier<'_> {
         if !cold && let Some(why) = vm.spec.nesting_blocker() {
             return Err(Refusal::invalid("vm", why));
         }
+        if self.state.migration_swaps_roles(vm, to)
+            && let Some(why) = self.state.reason_to_defer_pairing(&vm.spec)
+        {
+            return Err(Refusal::wrong_phase(vm, format!("{why}; repeat the command then")));
+        }
         check_blackout(options.blackout_ms_max)?;
         check_bandwidth(options.bandwidth)?;
         self.check_migration_volumes(id, to, along)?;

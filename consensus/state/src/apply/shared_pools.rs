@@ -4,7 +4,7 @@
 //! because the storage fences the previous gateway (safety rule 39). In lockstep the secondary is the gateway instead, for
 //! as long as it may have to undo writes (rule 13).
 
-use alloc::{collections::BTreeSet, format, vec, vec::Vec};
+use alloc::{collections::BTreeSet, format, string::String, vec, vec::Vec};
 use core::ops::RangeInclusive;
 
 use super::{ApplyResult, EventSubject, LogEntryApplier, changes::Baseline};
@@ -16,7 +16,7 @@ use crate::{
     limits::{CEPH_MONITORS_MAX, CEPH_NAME_MAX, NFS_PATH_MAX, POOLS_MAX, SHARED_POOLS_MAX},
     shared_pool::{CephPool, Gateway, NfsPool, SharedStorage},
     validation::check_name,
-    vm::{Protection, Vm, VmOwnershipPhase, VmStopCause},
+    vm::{Protection, Vm, VmOwnershipPhase, VmSpec, VmStopCause},
     volume::{Pool, Replica, Volume},
 };
 
@@ -142,6 +142,24 @@ impl LogEntryApplier<'_> {
         Ok(ApplyOutcome::Done)
     }
 
+    /// The grace period of a pool's server has begun or ended.
+    pub(super) fn record_grace_period(&mut self, id: PoolId, is_active: bool) -> ApplyResult {
+        let pool = self.shared_pool(id)?;
+        if pool.is_in_grace_period == is_active {
+            return Ok(ApplyOutcome::Done);
+        }
+
+        let text = if is_active {
+            format!("the NFS server of pool {} is in its grace period", pool.name)
+        } else {
+            format!("the grace period of pool {} has ended", pool.name)
+        };
+        let pool = Pool { is_in_grace_period: is_active, ..pool.clone() };
+        self.state.pools.insert(id, pool);
+        self.record_event(EventSubject::default(), text);
+        Ok(ApplyOutcome::Done)
+    }
+
     /// Gives every shared replica the gateway that it should have now. Only those that changed after `last` can lack it.
     pub(super) fn assign_gateways(&mut self, last: &Baseline) {
         let state = &*self.state;
@@ -183,6 +201,19 @@ impl ClusterState {
     pub fn can_stand_in(&self, node: NodeId, pool: &Pool) -> bool {
         let is_in_service = self.nodes.get(&node).is_some_and(|node| !node.witness && node.drain.is_none());
         is_in_service && self.is_working_in(node, pool) && !self.shutdowns.exiting.contains(&node)
+    }
+
+    /// The reason why such a VM should not get another secondary now: that would be the gateway, and could not open the disks.
+    #[must_use]
+    pub fn reason_to_defer_pairing(&self, spec: &VmSpec) -> Option<String> {
+        let volumes = spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume));
+        let mut pools =
+            volumes.flat_map(|volume| volume.replicas.values()).filter_map(|replica| self.pools.get(&replica.pool));
+        let pool = &pools.find(|pool| pool.is_in_grace_period)?.name;
+        Some(format!(
+            "the NFS server of pool {pool} has restarted, and a new secondary cannot open its disks until the grace period \
+             ends, which usually takes up to 90 s"
+        ))
     }
 
     /// The node of the volume's writer, unless its daemon has restarted since.
@@ -228,12 +259,16 @@ impl ClusterState {
         let working = present_node.filter(|node| self.is_working_in(*node, pool));
         let writer = self.live_writer(volume);
         let can_stand_in = |node: &NodeId| self.can_stand_in(*node, pool);
+        // A failed host may not have been recorded as down yet.
+        let trusted = working.filter(|_| !is_restarting && !has_lost_secondary);
 
         // The first of these that exists is chosen.
         let candidates = [
             vm.and_then(Vm::undo_log_node),
             // The guest is paused, and may still return to the source. A takeover would lengthen that pause.
             working.filter(|_| is_switching_over),
+            // No other host could open the files, so the guest would wait for the end of the grace period.
+            trusted.filter(|node| pool.is_in_grace_period && !self.shutdowns.exiting.contains(node)),
             writer.filter(|writer| !pool.unreachable_from.contains(writer)),
             vm.map(|vm| vm.home).filter(|home| is_restarting && can_stand_in(home)),
             Some(present_node.unwrap_or(creator)).filter(can_stand_in),
@@ -242,9 +277,7 @@ impl ClusterState {
         let node = node.or(writer).or(present_node).unwrap_or(creator);
 
         let generation = present.map_or(Generation(1), |present| present.generation.next());
-        // A failed host may not have been recorded as down yet.
-        let expects_release = working.is_some() && !is_restarting && !has_lost_secondary;
-        let next = Gateway { node, generation, expects_release };
+        let next = Gateway { node, generation, expects_release: trusted.is_some() };
         (present_node != Some(node)).then_some(next)
     }
 

@@ -57,12 +57,16 @@ impl ClusterStateTransition<'_> {
             let is_adopted = requested && new.is_on(proposal.proposer) && !old.is_shared() && keeps_identity;
             let is_reported = matches!(proposal.command, Command::ReportPoolPath { pool, .. } if pool == *id)
                 && *old == crate::volume::Pool { unreachable_from: old.unreachable_from.clone(), ..new.clone() };
+            let is_in_grace_period = old.is_in_grace_period;
+            let has_grace_report = matches!(proposal.command, Command::ReportGracePeriod { pool, .. } if pool == *id)
+                && *old == crate::volume::Pool { is_in_grace_period, ..new.clone() };
             let has_new_login = matches!(proposal.command, Command::SetCephLogin { pool, .. } if pool == *id)
                 && *old == crate::volume::Pool { storage: old.storage.clone(), ..new.clone() };
             let has_new_url = matches!(proposal.command, Command::SetNfsLocation { pool, .. } if pool == *id)
                 && *old == crate::volume::Pool { storage: old.storage.clone(), path: old.path.clone(), ..new.clone() };
-            let rule = "a pool changes only by its adoption, a report of a path, a new login or a new URL";
-            require(old == new || is_adopted || is_reported || has_new_login || has_new_url, rule, name)?;
+            let rule = "a pool changes only by its adoption, a host's report, a new login or a new URL";
+            let is_permitted = is_adopted || is_reported || has_grace_report || has_new_login || has_new_url;
+            require(old == new || is_permitted, rule, name)?;
         }
 
         for (id, new) in after.pools.iter().filter(|(id, _)| !before.pools.contains_key(id)) {

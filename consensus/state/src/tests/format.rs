@@ -286,6 +286,7 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         add_nfs_pool("nas"),
         adopt_image("data", P1),
         set_nfs_location(P1),
+        Command::ReportGracePeriod { pool: P1, is_active: true },
     ];
     let number = |(at, command): (usize, Command)| Proposal {
         user: None,

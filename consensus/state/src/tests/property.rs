@@ -529,6 +529,9 @@ impl StateMachineProptestDriver {
                 Some(shared) if action.one_in(4) => {
                     Command::ReportPoolPath { pool: shared, is_lost: !action.one_in(3) }
                 }
+                Some(shared) if action.one_in(4) => {
+                    Command::ReportGracePeriod { pool: shared, is_active: action.one_in(2) }
+                }
                 Some(_) if action.one_in(5) => Command::ReportPoolPath { pool, is_lost: true },
                 Some(shared) if action.one_in(3) => set_nfs_location(shared),
                 Some(shared) => set_ceph_login(shared),

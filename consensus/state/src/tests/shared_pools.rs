@@ -34,6 +34,10 @@ fn path(is_lost: bool) -> Command {
     Command::ReportPoolPath { pool: CEPH, is_lost }
 }
 
+fn grace_period(is_active: bool) -> Command {
+    Command::ReportGracePeriod { pool: CEPH, is_active }
+}
+
 fn down(node: NodeId) -> Command {
     Command::RecordAvailability { what: NodeOrQuorumChange::Down(node) }
 }
@@ -213,4 +217,46 @@ fn shared_replica_beside_a_local_one_does_not_make_a_secondary() {
 
     // It would leave the set as soon as the secondary had become its gateway.
     cluster.refuse_with(N3, protect(Protection::Lockstep), "A shared replica is enough if it is the only one");
+}
+
+#[test]
+fn gateway_follows_a_migrated_guest_only_after_the_grace_period() {
+    let mut cluster = web_on_ceph();
+    cluster.accept(N3, grace_period(true));
+    let op = cluster.begin(N3, begin_migration(1, N2));
+    cluster.accept(N2, switchover(op, 1, SECOND_RUN));
+    cluster.accept(N2, arrived(op, 2));
+    assert_eq!(node_and_generation(&cluster), (N1, 2));
+
+    cluster.accept(N3, grace_period(false));
+    assert_eq!(node_and_generation(&cluster), (N2, 3));
+}
+
+#[test]
+fn failed_gateway_is_replaced_during_the_grace_period() {
+    let mut cluster = web_on_ceph();
+    cluster.accept(N3, protect(Protection::Restart));
+    cluster.accept(N1, leased(1, SECOND_RUN));
+    cluster.accept(N3, grace_period(true));
+
+    cluster.accept(N2, restart(1, N2));
+
+    assert_eq!(node_and_generation(&cluster), (N2, 3));
+}
+
+#[test]
+fn secondary_changes_only_by_a_takeover_during_the_grace_period() {
+    let (mut cluster, op) = web_in_lockstep();
+    let before = gateway(&cluster);
+    cluster.accept(N3, grace_period(true));
+
+    cluster.refuse_with(N3, begin_migration(2, N2), "until the grace period ends");
+    cluster.refuse_with(N3, begin_pair(2, N3), "until the grace period ends");
+    cluster.accept(N2, take_over(op, 2, SECOND_RUN));
+    cluster.accept(N2, leased(3, SECOND_RUN));
+    cluster.refuse_with(N3, begin_pair(3, N3), "until the grace period ends");
+    assert_eq!(gateway(&cluster), before);
+
+    cluster.accept(N3, grace_period(false));
+    cluster.pair_with(3, N3);
 }

@@ -260,13 +260,18 @@ async fn find_secondary(
 fn wants_pair(state: &ClusterState, vm: &Vm) -> bool {
     let runs = matches!(vm.phase, VmOwnershipPhase::Running { owner } if state.is_current_incarnation(owner));
     let alone = vm.pair.is_none() && vm.takeover.is_none() && vm.successor.is_none();
-    let is_ready = !state.awaits_unpairing(vm.id) && state.restoring_volume_of(&vm.spec).is_none();
+    let is_ready = !state.awaits_unpairing(vm.id)
+        && state.restoring_volume_of(&vm.spec).is_none()
+        && state.reason_to_defer_pairing(&vm.spec).is_none();
     runs && alone && vm.desired == DesiredVmState::Running && is_ready
 }
 
 /// The reason to replace the VM's secondary, if there is one and a replacement can begin.
 fn wants_successor(state: &ClusterState, vm: &Vm) -> Option<ReplaceSecondaryReason> {
-    let is_free = vm.successor.is_none() && state.unwanted_pair(vm).is_none() && !state.awaits_unpairing(vm.id);
+    let is_free = vm.successor.is_none()
+        && state.unwanted_pair(vm).is_none()
+        && !state.awaits_unpairing(vm.id)
+        && state.reason_to_defer_pairing(&vm.spec).is_none();
     let runs = vm.effective_desired() == DesiredVmState::Running
         && state.shutdown_reason(vm).is_none()
         && vm.phase.owner().is_some_and(|owner| state.is_current_incarnation(owner));

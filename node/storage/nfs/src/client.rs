@@ -117,6 +117,19 @@ impl NfsClient {
         if is_writable? { Ok(()) } else { Err(NfsError::ReadOnly) }
     }
 
+    /// True while the server opens a file only for a client that had it open before a restart.
+    ///
+    /// # Errors
+    /// See [`NfsError`].
+    pub async fn is_in_grace_period(&self) -> Result<bool, NfsError> {
+        // NFS has no query for it.
+        match self.directory().await?.open(&self.access.marker, false, Deny::Nothing).await {
+            Ok(marker) => marker.close().await.map(|()| false),
+            Err(NfsError::GracePeriod) => Ok(true),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Makes the directory that of this pool.
     ///
     /// # Errors

@@ -11,6 +11,8 @@ use crate::server::{Gateway, ServerSettings, TestServer, client, request};
 async fn gateway_does_not_wait_for_the_grace_period() {
     let mut server = TestServer::start().await;
     let host = client(1);
+    host.create_marker().await.unwrap();
+    assert_eq!(host.is_in_grace_period().await, Ok(false));
     // It never comes back, so the server waits for it.
     client(2).open(request("abandoned", 1)).await.unwrap();
     let mut gateway = Gateway::try_open(&host, 1).await.unwrap();
@@ -25,6 +27,7 @@ async fn gateway_does_not_wait_for_the_grace_period() {
     assert_eq!(gateway.letter().await, 'A');
     gateway.write(b'C').await.unwrap();
     assert_eq!(host.open(request("new", 1)).await.err(), Some(NfsError::GracePeriod));
+    assert_eq!(host.is_in_grace_period().await, Ok(true));
 }
 
 #[tokio::test]

@@ -73,6 +73,9 @@ pub struct PoolCapacity {
     /// A fault that does not keep it from being used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
+    /// True while its NFS server opens only the files that a host had open before a restart.
+    #[serde(default)]
+    pub is_in_grace_period: bool,
 }
 
 impl PoolCapacity {
@@ -186,6 +189,7 @@ impl NodeStorage {
             volume_bytes_max: Some(usage.file_max),
             replicas: replicas.collect(),
             warning: None,
+            is_in_grace_period: false,
         })
     }
 

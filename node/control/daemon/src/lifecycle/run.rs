@@ -268,7 +268,8 @@ impl RunningDaemon {
             supervise(|| backups::lead(&self.daemon.cluster)),
         );
         let paths = supervise(|| crate::storage::report_pool_paths(&self.daemon.volumes));
-        self.guests_off.run_until_cancelled(join(work, paths)).await;
+        let grace_periods = supervise(|| crate::storage::report_grace_periods(&self.daemon.volumes));
+        self.guests_off.run_until_cancelled(join3(work, paths, grace_periods)).await;
     }
 
     /// Runs this node's injected faults, and those of tests.

@@ -33,6 +33,7 @@ pub(crate) fn failed_pool_problems(state: &ClusterState, reports: &[PoolUsage]) 
     for PoolUsage { pool, space } in reports {
         let Err(why) = space else {
             problems.extend(lost_path_problem(state, *pool));
+            problems.extend(grace_period_problem(state, *pool));
             continue;
         };
         // The replicas in a shared pool do not fail with it.
@@ -65,7 +66,9 @@ pub(crate) fn pool_problems_of_vm(state: &ClusterState, vm: &Vm, reports: &[Pool
         volumes.flat_map(|volume| volume.replicas.values().map(|replica| replica.pool)).collect();
     let is_unusable = |report: &&PoolUsage| {
         let pool = state.pools.get(&report.pool).filter(|pool| pool.is_shared() && pools.contains(&pool.id));
-        pool.is_some_and(|pool| report.space.is_err() || pool.unreachable_from.contains(&vm.location()))
+        pool.is_some_and(|pool| {
+            report.space.is_err() || pool.is_in_grace_period || pool.unreachable_from.contains(&vm.location())
+        })
     };
     let unusable: Vec<PoolUsage> = reports.iter().filter(is_unusable).cloned().collect();
 
@@ -86,6 +89,15 @@ fn lost_path_problem(state: &ClusterState, pool: PoolId) -> Option<Problem> {
     let hint = "check the network and the storage's access rules; `pollux pool list` shows the error. Guests there use \
                 the pool through other hosts meanwhile";
     Some(Problem::new(ProblemCode::PoolFailed, what, hint).pools([&pool.name]).nodes(hosts))
+}
+
+/// The problem of a pool whose NFS server has restarted.
+fn grace_period_problem(state: &ClusterState, pool: PoolId) -> Option<Problem> {
+    let pool = state.pools.get(&pool).filter(|pool| pool.is_in_grace_period)?;
+    let what = format!("the NFS server of pool {} is in its grace period", pool.name);
+    let hint = "wait; it usually ends within 90 s. Running guests continue, but new volumes, new lockstep secondaries and \
+                restarts after a host failure have to wait";
+    Some(Problem::new(ProblemCode::PoolFailed, what, hint).pools([&pool.name]))
 }
 
 /// Problems of all pools that hold replicas and have a tenth of their space left, or less.
@@ -200,6 +212,7 @@ mod tests {
         let replicas = replicas.iter().map(|(id, bytes)| (ReplicaId(*id), *bytes)).collect();
         PoolCapacity {
             warning: None,
+            is_in_grace_period: false,
             size: 100 << 30,
             free,
             used: 0,

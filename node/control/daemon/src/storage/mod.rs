@@ -5,6 +5,7 @@
 
 mod abandon_lost_data;
 mod default_pools;
+mod grace_periods;
 mod guest_resize_notification;
 mod job_created_volumes;
 mod live_status;
@@ -49,6 +50,7 @@ use crate::{
 };
 
 pub(crate) use abandon_lost_data::{DataLossPlan, DataLossStep, only_on, plan_data_loss};
+pub(crate) use grace_periods::report_grace_periods;
 pub(crate) use job_created_volumes::{delete_volumes, discard_volumes, wait_for_replicas};
 pub(crate) use live_status::local_volume_status;
 pub(crate) use low_space_warnings::{capacity_problems, failed_pool_problems, pool_problems_of_vm, space_by_pool};

@@ -22,7 +22,10 @@ impl StorageClient for NfsClient {
     async fn probe(&self) -> Result<PoolCapacity, SharedPoolError> {
         let space = self.probe().await?;
         self.check_directory().await?;
-        Ok(space.map(|NfsSpace { used, free }| PoolCapacity::of_shared_pool(used, free)).unwrap_or_default())
+        let space = space.map(|NfsSpace { used, free }| PoolCapacity::of_shared_pool(used, free)).unwrap_or_default();
+        // Other refusals of the marker, as by a full server, say nothing about the files that are open.
+        let is_in_grace_period = self.is_in_grace_period().await.unwrap_or(false);
+        Ok(PoolCapacity { is_in_grace_period, ..space })
     }
 
     async fn set_marked(&self, is_marked: bool) -> Result<(), SharedPoolError> {
