@@ -36,6 +36,9 @@ struct RandomProposal {
     repeat: Option<prop::sample::Index>,
 }
 
+/// Half of the proposals of this kind add or change a shared pool.
+const SHARED_POOL_KIND: u8 = 32;
+
 impl RandomProposal {
     /// True for one in `n` proposals.
     fn one_in(&self, n: u8) -> bool {
@@ -96,6 +99,11 @@ fn vm_actions() -> impl Strategy<Value = Vec<RandomProposal>> {
 
 fn disk_actions() -> impl Strategy<Value = Vec<RandomProposal>> {
     prop::collection::vec(action(prop_oneof![1 => 0..VMS_END, 5 => VMS_END..PAIRS_START]), 1..240)
+}
+
+fn shared_pool_actions() -> impl Strategy<Value = Vec<RandomProposal>> {
+    let kinds = prop_oneof![1 => 0..VMS_END, 4 => VMS_END..FAULTS_START, 2 => Just(SHARED_POOL_KIND)];
+    prop::collection::vec(action(kinds), 1..240)
 }
 
 fn pair_actions() -> impl Strategy<Value = Vec<RandomProposal>> {
@@ -522,20 +530,19 @@ impl StateMachineProptestDriver {
             }
             28 => VolumeCommand::GrowVolume { volume, size: (9 + u64::from(action.variant)) * GIB }.into(),
             29..=31 => VolumeCommand::ReplicaMade { volume, replica }.into(),
-            32 if action.one_in(2) => match self.state.shared_pools().next().map(|shared| shared.id) {
-                None if action.one_in(8) => set_ceph_login(pool),
-                None if action.one_in(3) => add_nfs_pool("nas"),
-                None => add_ceph_pool("ceph"),
-                Some(shared) if action.one_in(4) => {
-                    Command::ReportPoolPath { pool: shared, is_lost: !action.one_in(3) }
+            SHARED_POOL_KIND if action.one_in(2) => {
+                let shared = self.state.shared_pools().next().map(|shared| shared.id);
+                // Any pool, so that some are refused.
+                let target = shared.filter(|_| !action.one_in(5)).unwrap_or(pool);
+                match (shared, action.variant / 2 % 4) {
+                    (None, 0 | 1) => add_nfs_pool("nas"),
+                    (None, 2) => add_ceph_pool("ceph"),
+                    (Some(_), 0) => Command::ReportPoolPath { pool: target, is_lost: !action.one_in(3) },
+                    (Some(_), 1) => Command::ReportGracePeriod { pool: target, is_active: !action.one_in(3) },
+                    (Some(_), 2) => set_nfs_location(target),
+                    _ => set_ceph_login(target),
                 }
-                Some(shared) if action.one_in(4) => {
-                    Command::ReportGracePeriod { pool: shared, is_active: action.one_in(2) }
-                }
-                Some(_) if action.one_in(5) => Command::ReportPoolPath { pool, is_lost: true },
-                Some(shared) if action.one_in(3) => set_nfs_location(shared),
-                Some(shared) => set_ceph_login(shared),
-            },
+            }
             32 => VolumeCommand::ReplicaFailed { volume, replica, reason: "torn".to_string() }.into(),
             33 => VolumeCommand::AddReplica { volume, pool, version }.into(),
             34 => VolumeCommand::RemoveReplica { volume, replica, version }.into(),
@@ -935,6 +942,7 @@ fn every_command_is_both_accepted_and_refused() {
     let runs = [
         std::thread::spawn(|| coverage(256, &vm_actions())),
         std::thread::spawn(|| coverage(128, &disk_actions())),
+        std::thread::spawn(|| coverage(64, &shared_pool_actions())),
         std::thread::spawn(|| coverage(128, &pair_actions())),
         std::thread::spawn(|| coverage(128, &fault_actions())),
         std::thread::spawn(|| coverage(32, &user_actions())),
