@@ -7,19 +7,32 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pollux_lab::LabNfs;
 use pollux_system_tests::{SETTLE, TestCluster, exit, wait_for, wait_until};
 use serde_json::Value;
 
 use crate::{
     shared_storage::{
-        Kind, OUTAGE_TIMEOUT, Storage, add_command, boot, check_guest, has_logged, images, objects, set_full, start,
-        wait_gateway, wait_paused,
+        Kind, OUTAGE_TIMEOUT, Storage, add_command, boot, check_guest, fill_more_than_an_undo_log, has_logged, images,
+        objects, overflow_undo_log, replicas, set_full, start, wait_gateway, wait_paused,
     },
     web_ui::submit_dialog,
 };
 
 /// Ganesha's default.
 const GRACE_PERIOD: Duration = Duration::from_secs(90);
+
+fn is_in_grace_period(cluster: &TestCluster) -> bool {
+    cluster.run("n1", "cluster status").out.contains("is in its grace period")
+}
+
+/// Restarts the server. Its grace period lasts, because it waits for the client of `absent_host`, which is cut off.
+fn begin_grace_period(cluster: &TestCluster, nfs: &mut LabNfs, absent_host: &str) {
+    nfs.cut_off(&[absent_host]).unwrap();
+    nfs.kill_server().unwrap();
+    nfs.start_server().unwrap();
+    wait_until("the grace period to be reported", || is_in_grace_period(cluster), |is_reported| *is_reported);
+}
 
 #[test]
 fn server_that_keeps_the_hosts_apart_is_refused() {
@@ -93,13 +106,7 @@ fn planned_changes_during_the_grace_period_do_not_stall_the_guest() {
     let (guest, boot) = boot(&cluster);
     let (_, secondary) = cluster.enable_lockstep("n1");
     let third = if secondary == "n2" { "n3" } else { "n2" };
-    let is_reported = || cluster.run("n1", "cluster status").out.contains("is in its grace period");
-
-    // The server waits for this host's client.
-    nfs.cut_off(&[third]).unwrap();
-    nfs.kill_server().unwrap();
-    nfs.start_server().unwrap();
-    wait_until("the grace period to be reported", is_reported, |is_reported| *is_reported);
+    begin_grace_period(&cluster, nfs, third);
 
     cluster.run("n1", "vm failover web").assert_refused(exit::CONFLICT, &["grace period", "repeat the command"]);
     let _ = cluster.run("n1", "vm protect web none").code(exit::OK);
@@ -108,19 +115,34 @@ fn planned_changes_during_the_grace_period_do_not_stall_the_guest() {
     check_guest(&guest, &boot);
     let _ = cluster.run("n1", "vm migrate web --to n1").code(exit::OK);
     check_guest(&guest, &boot);
-    assert!(is_reported(), "the guest has waited for the end of the grace period");
+    assert!(is_in_grace_period(&cluster), "the guest has waited for the end of the grace period");
 
     nfs.cut_off(&[]).unwrap();
-    wait_for(
-        "the grace period to end",
-        2 * GRACE_PERIOD,
-        || if is_reported() { Err("it lasts".into()) } else { Ok(()) },
-    );
+    wait_for("the grace period to end", 2 * GRACE_PERIOD, || {
+        if is_in_grace_period(&cluster) { Err("it lasts".into()) } else { Ok(()) }
+    });
     wait_gateway(&cluster, "the gateway to follow the guest", |gateway| gateway == "n1");
     cluster.enable_lockstep("n1");
     let _ = cluster.run("n1", "vm failover web").code(exit::OK);
     check_guest(&guest, &boot);
     assert!(!has_logged(&cluster, "a guest I/O request failed"));
+}
+
+#[test]
+#[ignore = "slow: deploy/test --all"]
+fn pair_that_ends_during_the_grace_period_does_not_stall_the_guest() {
+    let (cluster, mut storage) = start(Kind::Nfs);
+    let Storage::Nfs(nfs) = &mut storage else { unreachable!() };
+    let (guest, boot) = boot(&cluster);
+    fill_more_than_an_undo_log(&cluster, &guest);
+    let (_, secondary) = cluster.enable_lockstep("n1");
+    begin_grace_period(&cluster, nfs, &cluster.third_node("n1", &secondary));
+
+    overflow_undo_log(&cluster, &guest);
+
+    check_guest(&guest, &boot);
+    assert!(is_in_grace_period(&cluster), "the guest has waited for the end of the grace period");
+    assert_eq!(replicas(&cluster, "n3")[0]["gateway"], secondary);
 }
 
 #[test]

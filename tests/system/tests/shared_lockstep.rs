@@ -7,7 +7,8 @@ use pollux_system_tests::{Failpoint, FailpointGuard, SETTLE, TestCluster, TestGu
 use serde_json::Value;
 
 use crate::shared_storage::{
-    BLOCKS, Kind, OUTAGE_TIMEOUT, Storage, assert_blocklisted, boot, check_guest, on_both_kinds, start, wait_gateway,
+    BLOCKS, Kind, OUTAGE_TIMEOUT, Storage, assert_blocklisted, boot, check_guest, fill_more_than_an_undo_log,
+    on_both_kinds, overflow_undo_log, start, wait_gateway,
 };
 
 /// A little more than the time for which a failed resume is retried, unless the storage is the cause.
@@ -134,19 +135,11 @@ fn gateway_follows_each_change_of_the_pair(kind: Kind) {
 fn pair_ends_if_its_secondary_cannot_undo(kind: Kind) {
     let (cluster, storage) = start(kind);
     let (guest, boot) = boot(&cluster);
-    let _: Value = cluster.run("n2", "volume grow data --size 400M").json();
-    guest.shell("dd if=/dev/urandom of=/noise bs=1M count=4 iflag=fullblock 2> /dev/null");
-    for first in (16..316).step_by(60) {
-        let write = "dd if=/noise of=/dev/vda bs=1M seek=$at oflag=direct 2> /dev/null";
-        guest.shell(&format!("for at in $(seq {first} 4 {}); do {write}; done", first + 59));
-    }
+    fill_more_than_an_undo_log(&cluster, &guest);
     let (owner, secondary) = wait_protected(&cluster, "n3");
 
-    // A single request overwrites more than an undo log holds.
-    guest.shell("blkdiscard -o 16777216 /dev/vda");
+    overflow_undo_log(&cluster, &guest);
     check_guest(&guest, &boot);
-    let events = cluster.run("n3", "events").out;
-    assert!(events.contains("more than 256 MiB were overwritten"), "{events}");
 
     let (_, secondary_now) = wait_protected(&cluster, "n3");
     storage.cut_off(&[&secondary_now]).unwrap();

@@ -104,6 +104,23 @@ pub(crate) fn boot(cluster: &TestCluster) -> (TestGuestClient, String) {
     (guest, boot)
 }
 
+/// Grows `data`, and writes 300 MiB behind the blocks of the guest's workload.
+pub(crate) fn fill_more_than_an_undo_log(cluster: &TestCluster, guest: &TestGuestClient) {
+    let _: Value = cluster.run("n2", "volume grow data --size 400M").json();
+    guest.shell("dd if=/dev/urandom of=/noise bs=1M count=4 iflag=fullblock 2> /dev/null");
+    for first in (16..316).step_by(60) {
+        let write = "dd if=/noise of=/dev/vda bs=1M seek=$at oflag=direct 2> /dev/null";
+        guest.shell(&format!("for at in $(seq {first} 4 {}); do {write}; done", first + 59));
+    }
+}
+
+/// Discards those 300 MiB in a single request, which ends the guest's pair.
+pub(crate) fn overflow_undo_log(cluster: &TestCluster, guest: &TestGuestClient) {
+    guest.shell("blkdiscard -o 16777216 /dev/vda");
+    let events = cluster.run("n3", "events").out;
+    assert!(events.contains("more than 256 MiB were overwritten"), "{events}");
+}
+
 pub(crate) fn replicas(cluster: &TestCluster, via: &str) -> Vec<Value> {
     let volume: Value = cluster.run(via, "volume show data").json();
     volume["replicas"].as_array().unwrap().clone()

@@ -259,16 +259,15 @@ impl ClusterState {
         let working = present_node.filter(|node| self.is_working_in(*node, pool));
         let writer = self.live_writer(volume);
         let can_stand_in = |node: &NodeId| self.can_stand_in(*node, pool);
-        // A failed host may not have been recorded as down yet.
-        let trusted = working.filter(|_| !is_restarting && !has_lost_secondary);
 
         // The first of these that exists is chosen.
         let candidates = [
             vm.and_then(Vm::undo_log_node),
             // The guest is paused, and may still return to the source. A takeover would lengthen that pause.
             working.filter(|_| is_switching_over),
-            // No other host could open the files, so the guest would wait for the end of the grace period.
-            trusted.filter(|node| pool.is_in_grace_period && !self.shutdowns.exiting.contains(node)),
+            // No other host could open the files, so the guest would wait for the end of the grace period. A gateway that
+            // has just failed is replaced once it is recorded as down.
+            working.filter(|node| pool.is_in_grace_period && !self.shutdowns.exiting.contains(node)),
             writer.filter(|writer| !pool.unreachable_from.contains(writer)),
             vm.map(|vm| vm.home).filter(|home| is_restarting && can_stand_in(home)),
             Some(present_node.unwrap_or(creator)).filter(can_stand_in),
@@ -277,7 +276,9 @@ impl ClusterState {
         let node = node.or(writer).or(present_node).unwrap_or(creator);
 
         let generation = present.map_or(Generation(1), |present| present.generation.next());
-        let next = Gateway { node, generation, expects_release: trusted.is_some() };
+        // A failed host may not have been recorded as down yet.
+        let expects_release = working.is_some() && !is_restarting && !has_lost_secondary;
+        let next = Gateway { node, generation, expects_release };
         (present_node != Some(node)).then_some(next)
     }
 

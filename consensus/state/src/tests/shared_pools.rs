@@ -240,8 +240,23 @@ fn failed_gateway_is_replaced_during_the_grace_period() {
     cluster.accept(N3, grace_period(true));
 
     cluster.accept(N2, restart(1, N2));
+    cluster.accept(N3, down(N1));
 
     assert_eq!(node_and_generation(&cluster), (N2, 3));
+    assert!(!gateway(&cluster).expects_release);
+}
+
+#[test]
+fn former_secondary_stays_the_gateway_during_the_grace_period_unless_it_is_down() {
+    let (mut cluster, op) = web_in_lockstep();
+    let before = gateway(&cluster);
+    cluster.accept(N3, grace_period(true));
+
+    cluster.accept(N1, end_pair(op, 2));
+    assert_eq!(gateway(&cluster), before);
+
+    cluster.accept(N3, down(N2));
+    assert_eq!((gateway(&cluster).node, gateway(&cluster).expects_release), (N1, false));
 }
 
 #[test]
