@@ -340,7 +340,7 @@ impl<'a> VmScheduler<'a> {
     /// copy of its memory.
     fn nodes_with_data_of(&self, guest: VmToPlace<'_>) -> BTreeSet<NodeId> {
         let mut nodes = BTreeSet::new();
-        for volume in guest.spec.disks.iter().filter_map(|disk| self.state.volumes.get(&disk.volume)) {
+        for volume in self.state.volumes_of(guest.spec) {
             nodes.extend(volume.in_sync.iter().filter_map(|replica| self.state.node_of_replica(volume, *replica)));
         }
         if let Some(vm) = self.existing_vm(guest)
@@ -577,8 +577,7 @@ impl<'a> VmScheduler<'a> {
     fn volumes_elsewhere(&self, spec: &VmSpec, node: NodeId) -> usize {
         let is_local =
             |volume: &Volume| volume.in_sync.iter().any(|id| self.state.node_of_replica(volume, *id) == Some(node));
-        let volumes = spec.disks.iter().filter_map(|disk| self.state.volumes.get(&disk.volume));
-        volumes.filter(|volume| !is_local(volume)).count()
+        self.state.volumes_of(spec).filter(|volume| !is_local(volume)).count()
     }
 }
 

@@ -36,8 +36,7 @@ impl ClusterState {
         }
         let owner = vm.phase.owner()?;
 
-        let volumes = vm.spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume));
-        volumes.filter(|volume| self.shared_pool_of(volume).is_none()).find(|volume| {
+        self.volumes_of(&vm.spec).filter(|volume| self.shared_pool_of(volume).is_none()).find(|volume| {
             let node_of = |replica: &_| self.node_of_replica(volume, *replica);
             let is_on_one_node =
                 volume.replicas.keys().all(|replica| node_of(replica) == node_of(&volume.authoritative_replica));

@@ -51,8 +51,7 @@ impl ClusterState {
 
     /// The volumes of such a VM that would be lost with a single node.
     pub fn single_node_volumes<'a>(&'a self, spec: &'a VmSpec) -> impl Iterator<Item = &'a Volume> {
-        let volumes = spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume));
-        volumes.filter(|volume| {
+        self.volumes_of(spec).filter(|volume| {
             if volume.replicas.values().any(|replica| self.is_shared_pool(replica.pool)) {
                 return false;
             }

@@ -76,7 +76,7 @@ impl ClusterState {
         }
 
         let mut found = Vec::new();
-        for volume in spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume)) {
+        for volume in self.volumes_of(spec) {
             let locations: Vec<_> = volume.replicas.values().map(|replica| self.pool_location(replica.pool)).collect();
             found.push(format!("{} in {}", volume.name, locations.join(" and ")));
         }
@@ -116,8 +116,7 @@ impl ClusterState {
         qualifies: impl Fn(&Volume, ReplicaId) -> bool,
     ) -> Option<&Volume> {
         let counts = |volume: &Volume, id| self.secondary_would_serve(volume, id, node) && qualifies(volume, id);
-        let mut volumes = spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume));
-        volumes.find(|volume| !volume.replicas.keys().any(|id| counts(volume, *id)))
+        self.volumes_of(spec).find(|volume| !volume.replicas.keys().any(|id| counts(volume, *id)))
     }
 }
 

@@ -8,8 +8,8 @@ use crate::{
     event::ClusterEvent,
     id::{MacAddr, NodeId, OpId, PoolId, ReplicaId, VolumeId},
     operation::{Operation, OperationKind},
-    vm::{Vm, VmOwnershipPhase, VmPlacementPriority},
-    volume::Volume,
+    vm::{Vm, VmOwnershipPhase, VmPlacementPriority, VmSpec},
+    volume::{Pool, Volume},
 };
 
 /// The properties by which VMs are indexed.
@@ -175,6 +175,17 @@ impl ClusterState {
     #[must_use]
     pub fn volume_of_replica(&self, replica: ReplicaId) -> Option<&Volume> {
         self.volumes.find(VolumeTerm::Replica(replica)).next()
+    }
+
+    /// The volumes of such a VM, in the order of its disks.
+    pub fn volumes_of(&self, spec: &VmSpec) -> impl Iterator<Item = &Volume> {
+        spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume))
+    }
+
+    /// The pool of each replica of those volumes.
+    pub fn pools_of(&self, spec: &VmSpec) -> impl Iterator<Item = &Pool> {
+        let replicas = self.volumes_of(spec).flat_map(|volume| volume.replicas.values());
+        replicas.filter_map(|replica| self.pools.get(&replica.pool))
     }
 
     /// The volumes with a replica in `pool`.

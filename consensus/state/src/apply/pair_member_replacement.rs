@@ -112,8 +112,7 @@ impl ClusterState {
     /// `node`.
     #[must_use]
     pub fn loses_replica_on(&self, vm: &Vm, node: NodeId) -> bool {
-        let mut volumes = vm.spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume));
-        volumes.any(|volume| self.is_replica_leaving(volume, node))
+        self.volumes_of(&vm.spec).any(|volume| self.is_replica_leaving(volume, node))
     }
 
     /// True while the old replica of a storage migration must stay: the VM's secondary has no other, and no successor

@@ -25,7 +25,7 @@ impl ClusterState {
     /// The first such volume of a VM.
     #[must_use]
     pub fn restoring_volume_of(&self, spec: &VmSpec) -> Option<&Volume> {
-        spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume)).find(|volume| volume.restore.is_some())
+        self.volumes_of(spec).find(|volume| volume.restore.is_some())
     }
 
     /// True for the temporary VM of a restore test.

@@ -206,10 +206,7 @@ impl ClusterState {
     /// The reason why such a VM should not get another secondary now: that would be the gateway, and could not open the disks.
     #[must_use]
     pub fn reason_to_defer_pairing(&self, spec: &VmSpec) -> Option<String> {
-        let volumes = spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume));
-        let mut pools =
-            volumes.flat_map(|volume| volume.replicas.values()).filter_map(|replica| self.pools.get(&replica.pool));
-        let pool = &pools.find(|pool| pool.is_in_grace_period)?.name;
+        let pool = &self.pools_of(spec).find(|pool| pool.is_in_grace_period)?.name;
         Some(format!(
             "the NFS server of pool {pool} has restarted, and a new secondary cannot open its disks until the grace period \
              ends, which usually takes up to 90 s"

@@ -59,8 +59,7 @@ impl ClusterState {
     /// True if such a VM would have to use a shared pool through another host while it runs on `node`.
     #[must_use]
     pub fn lacks_storage_path(&self, spec: &VmSpec, node: NodeId) -> bool {
-        let mut volumes = spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume));
-        volumes.any(|volume| !self.reaches_shared_replicas(volume, node))
+        self.pools_of(spec).any(|pool| pool.unreachable_from.contains(&node))
     }
 
     /// The node that serves a replica: the one that has it, or its gateway.

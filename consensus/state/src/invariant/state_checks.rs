@@ -207,7 +207,7 @@ impl ClusterState {
     fn check_secondary(&self, vm: &Vm) -> CheckResult {
         let name = || vm.spec.name.clone();
         if let Some(node) = vm.undo_log_node() {
-            let volumes = vm.spec.disks.iter().filter_map(|disk| self.volumes.get(&disk.volume));
+            let volumes = self.volumes_of(&vm.spec);
             let mut gateways =
                 volumes.flat_map(|volume| volume.replicas.values()).filter_map(|replica| replica.gateway);
             require(

@@ -115,7 +115,7 @@ impl VmScheduler<'_> {
         }
 
         let source = guest.id.and_then(|vm| self.location(vm));
-        for volume in guest.spec.disks.iter().filter_map(|disk| self.state.volumes.get(&disk.volume)) {
+        for volume in self.state.volumes_of(guest.spec) {
             // If the node has a replica already, none follows the VM. Otherwise the one on the source does.
             let has_replica = self.replica_nodes(volume).any(|holder| holder == node.id);
             if !has_replica && self.replica_nodes(volume).any(|holder| Some(holder) != source && in_rack(holder)) {

@@ -91,7 +91,7 @@ fn record_of(state: &ClusterState, vm: &Vm) -> VmRecordForActor {
         let OperationKind::Migrate { options, .. } = operation.kind else { return None };
         Some(options)
     });
-    let mut volumes = vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume));
+    let mut volumes = state.volumes_of(&vm.spec);
     let owner_node = vm.phase.owner().and_then(|owner| state.nodes.get(&owner.node));
 
     // To the core, a shutdown of the hosts that the guest needs looks like an ordinary stop (safety rule 35).

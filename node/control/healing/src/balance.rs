@@ -281,8 +281,9 @@ impl<'a> Balancer<'a> {
             BalanceMode::Auto => GAIN_MIN,
         };
 
-        let volumes = vm.spec.disks.iter().filter_map(|disk| self.state.volumes.get(&disk.volume));
-        let copied = volumes
+        let copied = self
+            .state
+            .volumes_of(&vm.spec)
             .filter(|volume| self.state.shared_pool_of(volume).is_none())
             .filter(|volume| volume.in_sync.iter().all(|id| self.state.node_of_replica(volume, *id) != Some(to)));
         let volume_bytes: u64 = copied.map(|volume| volume.size).sum();

@@ -228,7 +228,7 @@ impl<'a> ReplicaPlacer<'a> {
         let state = self.state;
         let mut copies = Vec::new();
         let mut needed = BTreeMap::<PoolId, u64>::new();
-        for volume in vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume)) {
+        for volume in state.volumes_of(&vm.spec) {
             if self.pools_of(volume, None).any(|pool| pool.is_on(node) || pool.is_shared()) {
                 continue;
             }

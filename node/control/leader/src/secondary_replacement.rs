@@ -102,7 +102,7 @@ async fn migrate_replicas(daemon: &dyn LeaderContext, vm: &Vm, migrations: Vec<V
 /// True if a storage migration, at any stage, removes the only replica of a volume of `vm` from `node`. A successor
 /// there would soon have to leave.
 pub(crate) fn is_losing_replica(state: &ClusterState, vm: &Vm, node: NodeId) -> bool {
-    vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume)).any(|volume| {
+    state.volumes_of(&vm.spec).any(|volume| {
         let there = volume.replicas.keys().filter(|id| state.node_of_replica(volume, **id) == Some(node));
         migration_source(state, volume) == Some(node) && there.count() == 1
     })

@@ -94,7 +94,7 @@ impl SimCluster<'_> {
             return Some(format!("{} is not protected", vm.id));
         }
         let state = self.recorder.newest().state;
-        for volume in vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume)) {
+        for volume in state.volumes_of(&vm.spec) {
             let is_on =
                 |node| volume.in_sync.iter().any(|replica| state.node_of_replica(volume, *replica) == Some(node));
             if let Some(node) = state.nodes.keys().find(|node| !lost.contains(node) && !is_on(**node)) {

@@ -128,8 +128,9 @@ fn kill_vm_forecast(state: &ClusterState, target: FaultTarget<'_>, vm: &Vm) -> V
 
 /// True if this node has the only usable replica of one of the VM's volumes. The VM stalls without it.
 pub(super) fn needs_disks_of(state: &ClusterState, vm: &Vm, node: NodeId) -> bool {
-    let mut volumes = vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume));
-    volumes.any(|volume| !volume.can_spare(|replica| state.node_of_replica(volume, replica) == Some(node)))
+    state
+        .volumes_of(&vm.spec)
+        .any(|volume| !volume.can_spare(|replica| state.node_of_replica(volume, replica) == Some(node)))
 }
 
 /// True if the VM writes to a replica on another node, which it cannot drop without a quorum (safety rule 12).

@@ -61,11 +61,8 @@ pub(crate) fn failed_pool_problems(state: &ClusterState, reports: &[PoolUsage]) 
 
 /// The problems of pools that affect a VM: a shared one that its host cannot use, and one that stops it when it is full.
 pub(crate) fn pool_problems_of_vm(state: &ClusterState, vm: &Vm, reports: &[PoolUsage]) -> Vec<Problem> {
-    let volumes = vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume));
-    let pools: BTreeSet<PoolId> =
-        volumes.flat_map(|volume| volume.replicas.values().map(|replica| replica.pool)).collect();
     let is_unusable = |report: &&PoolUsage| {
-        let pool = state.pools.get(&report.pool).filter(|pool| pool.is_shared() && pools.contains(&pool.id));
+        let pool = state.pools_of(&vm.spec).find(|pool| pool.id == report.pool && pool.is_shared());
         pool.is_some_and(|pool| {
             report.space.is_err() || pool.is_in_grace_period || pool.unreachable_from.contains(&vm.location())
         })

@@ -64,7 +64,7 @@ pub(crate) async fn plan(
     to: NodeId,
     options: &StorageMigrationOptions,
 ) -> StorageMigrationPlan {
-    plan_volumes(peers, state, volumes(state, vm).collect(), vm.location(), to, options).await
+    plan_volumes(peers, state, state.volumes_of(&vm.spec).collect(), vm.location(), to, options).await
 }
 
 /// Plans the storage migrations that let `to` replace `from` as the secondary of `vm`. Volumes with a replica on `to`
@@ -77,13 +77,9 @@ pub(crate) async fn plan_for_secondary(
     to: NodeId,
 ) -> StorageMigrationPlan {
     let is_missing = |volume: &&Volume| volume.replicas.keys().all(|id| state.node_of_replica(volume, *id) != Some(to));
-    let missing = volumes(state, vm).filter(is_missing).collect();
+    let missing = state.volumes_of(&vm.spec).filter(is_missing).collect();
     let options = StorageMigrationOptions { is_automatic: true, ..StorageMigrationOptions::default() };
     plan_volumes(peers, state, missing, from, to, &options).await
-}
-
-fn volumes<'a>(state: &'a ClusterState, vm: &'a Vm) -> impl Iterator<Item = &'a Volume> {
-    vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume))
 }
 
 /// Decides for each volume if it is copied to `to`, is there already or stays remote, and checks the space for the

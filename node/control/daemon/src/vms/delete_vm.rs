@@ -21,7 +21,7 @@ impl VmService {
             return Ok(view);
         };
 
-        let volumes: Vec<&Volume> = vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume)).collect();
+        let volumes: Vec<&Volume> = state.volumes_of(&vm.spec).collect();
         check_volume_list(name, &volumes, &named)?;
         // Deleting the VM detaches its volumes, which raises their generations.
         let delete_volumes = volumes.iter().map(|volume| deletion.of_volume(volume.id, volume.generation.next()));

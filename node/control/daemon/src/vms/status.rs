@@ -83,7 +83,7 @@ impl VmService {
 /// The problems of a VM, of its volumes, of their pools and of its host that the caller may see.
 fn vm_problems(state: &ClusterState, vm: &Vm, down: &DownNodes, reports: &[PoolUsage]) -> Vec<Problem> {
     let pools = &storage::PoolReports::new(reports);
-    let volumes = vm.spec.disks.iter().filter_map(|disk| state.volumes.get(&disk.volume));
+    let volumes = state.volumes_of(&vm.spec);
     let mut problems: Vec<Problem> =
         volumes.filter_map(|volume| storage::volume_problem(state, volume, down, pools)).collect();
     // Their advice may name any volume in the pool.
