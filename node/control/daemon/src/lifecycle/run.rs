@@ -259,7 +259,7 @@ impl RunningDaemon {
     }
 
     /// Does the leader's work whenever this node leads, sends notifications, keeps the hosts' secrets in sync,
-    /// schedules backups, and reports this host's paths to the shared pools.
+    /// schedules backups, and reports on the shared pools.
     async fn do_cluster_work(&self) {
         let work = join4(
             Box::pin(pollux_leader::lead(&self.daemon.leader)),
@@ -267,9 +267,8 @@ impl RunningDaemon {
             supervise(|| host_secrets::synchronize(&self.daemon.secrets, &self.daemon.access)),
             supervise(|| backups::lead(&self.daemon.cluster)),
         );
-        let paths = supervise(|| crate::storage::report_pool_paths(&self.daemon.volumes));
-        let grace_periods = supervise(|| crate::storage::report_grace_periods(&self.daemon.volumes));
-        self.guests_off.run_until_cancelled(join3(work, paths, grace_periods)).await;
+        let pool_reports = supervise(|| crate::storage::report_shared_pools(&self.daemon.volumes));
+        self.guests_off.run_until_cancelled(join(work, pool_reports)).await;
     }
 
     /// Runs this node's injected faults, and those of tests.

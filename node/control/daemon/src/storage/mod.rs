@@ -5,7 +5,6 @@
 
 mod abandon_lost_data;
 mod default_pools;
-mod grace_periods;
 mod guest_resize_notification;
 mod job_created_volumes;
 mod live_status;
@@ -13,11 +12,11 @@ mod low_space_warnings;
 mod metrics_collector;
 mod migration_plan;
 pub(crate) mod nvram;
-mod pool_paths;
 mod pool_removal;
 pub(crate) mod pools;
 mod problems;
 mod scrub_results;
+mod shared_pool_reports;
 mod shared_pool_urls;
 mod shared_pools;
 pub(crate) mod transfers;
@@ -50,16 +49,15 @@ use crate::{
 };
 
 pub(crate) use abandon_lost_data::{DataLossPlan, DataLossStep, only_on, plan_data_loss};
-pub(crate) use grace_periods::report_grace_periods;
 pub(crate) use job_created_volumes::{delete_volumes, discard_volumes, wait_for_replicas};
 pub(crate) use live_status::local_volume_status;
 pub(crate) use low_space_warnings::{capacity_problems, failed_pool_problems, pool_problems_of_vm, space_by_pool};
 pub(crate) use metrics_collector::collect_metrics;
 pub(crate) use migration_plan::{StorageMigrationOptions, plan, plan_for_secondary};
-pub(crate) use pool_paths::report_pool_paths;
 pub(crate) use pools::{add_local_pool, local_usage, shared_usage, usage_on};
 pub(crate) use problems::{PoolReports, volume_problem, volume_problems};
 pub(crate) use scrub_results::{LatestComparisons, scrub_problems};
+pub(crate) use shared_pool_reports::report_shared_pools;
 pub(crate) use shared_pools::{HostPoolKeys, SharedPoolReports, step as shared_pool_step, take_over_fence_test};
 pub(crate) use transfers::vm_creation_journal;
 pub(crate) use verify::start_local_verification;
