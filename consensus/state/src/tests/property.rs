@@ -36,7 +36,7 @@ struct RandomProposal {
     repeat: Option<prop::sample::Index>,
 }
 
-/// Half of the proposals of this kind add or change a shared pool.
+/// Half of the proposals of this kind add or change a shared pool. The others report a failed replica.
 const SHARED_POOL_KIND: u8 = 32;
 
 impl RandomProposal {
@@ -138,6 +138,7 @@ fn actions() -> impl Strategy<Value = Vec<RandomProposal>> {
     prop_oneof![
         vm_actions(),
         disk_actions(),
+        shared_pool_actions(),
         pair_actions(),
         fault_actions(),
         healing_actions(),
@@ -504,7 +505,7 @@ impl StateMachineProptestDriver {
         let writer = known.and_then(|volume| self.state.writer(volume)).map(|writer| writer.node);
         let holder = known.and_then(|volume| volume.hold).map(|held| held.owner.node);
         let entitled = match action.kind {
-            29..=32 => known.and_then(|volume| self.state.server_of_replica(volume, replica)),
+            29..=31 | SHARED_POOL_KIND => known.and_then(|volume| self.state.server_of_replica(volume, replica)),
             35..=39 | 46 | 47 => writer,
             44 => holder,
             _ => None,
@@ -543,7 +544,7 @@ impl StateMachineProptestDriver {
                     _ => set_ceph_login(target),
                 }
             }
-            32 => VolumeCommand::ReplicaFailed { volume, replica, reason: "torn".to_string() }.into(),
+            SHARED_POOL_KIND => VolumeCommand::ReplicaFailed { volume, replica, reason: "torn".to_string() }.into(),
             33 => VolumeCommand::AddReplica { volume, pool, version }.into(),
             34 => VolumeCommand::RemoveReplica { volume, replica, version }.into(),
             35 | 36 => {
