@@ -212,6 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[expect(clippy::single_range_in_vec_init, reason = "VLANs are a list of ranges")]
     fn filtering_bridge_must_carry_default_vlan() {
         let port =
             NetInterfaceInfo { index: 7, name: "eth1".into(), up: true, carrier: true, ..NetInterfaceInfo::default() };

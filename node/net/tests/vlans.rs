@@ -92,6 +92,7 @@ async fn after_two_tags(vlans: VlanConfig) -> (u32, Option<u16>) {
     next_test_frame(async || peer.recv().await).await
 }
 
+#[expect(clippy::single_range_in_vec_init, reason = "VLANs are a list of ranges")]
 async fn each_vlan_gets_the_announcement() {
     let (peer, guest) = network(VlanConfig { untagged: Some(20), tagged: vec![10..=11] }).await;
     let three = async || [tag(&peer.recv().await), tag(&peer.recv().await), tag(&peer.recv().await)];
