@@ -45,7 +45,9 @@ pub(crate) fn print_on_sigterm(lab: LabName) {
 
 /// Without source lines: reading them can take longer than the timeout on a busy machine.
 fn dump_stacks(pid: i32) -> String {
-    match Command::new("sh").args(["-c", &format!("timeout {TIMEOUT} eu-stack --raw --pid {pid} | c++filt")]).output() {
+    // By default c++filt follows each crate's name with a hash.
+    let script = format!("timeout {TIMEOUT} eu-stack --raw --pid {pid} | c++filt --no-verbose");
+    match Command::new("sh").args(["-c", &script]).output() {
         // It reports an error for a thread that ends meanwhile, and still prints the others.
         Ok(output) => group_stacks(&String::from_utf8_lossy(&output.stdout)) + &String::from_utf8_lossy(&output.stderr),
         Err(error) => format!("cannot run eu-stack: {error}"),
