@@ -8,7 +8,7 @@ mod serial_work;
 
 use std::{collections::BTreeSet, path::Path};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use clap::{Args, ValueEnum};
 use pollux_bench::{BenchRow, LinkShaping, median};
 
@@ -105,6 +105,7 @@ fn rebuild(testbed: &BenchTestbed, image: &Path) -> Result<f64> {
 fn ceiling_mb_s(testbed: &BenchTestbed, name: &str, bytes: u64, copy: impl FnOnce() -> Result<()>) -> Result<f64> {
     let warm_memory = WarmMemory::reserve()?;
     let samples = cpu_profile::record(&testbed.files, || warm_memory.supply_during(copy))?;
+    ensure!(serial_work::has_tasks(&samples), "the profile names none of tokio's tasks; the daemon needs its symbols");
     let ranked = serial_work::rank(&samples, copy_connections(testbed)?);
     let gigabytes = bytes as f64 / 1e9;
     let total_s = samples.len() as f64 / f64::from(cpu_profile::SAMPLES_PER_S);

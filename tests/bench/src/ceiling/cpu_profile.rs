@@ -56,7 +56,10 @@ pub(super) fn record(directory: &Path, work: impl FnOnce() -> Result<()>) -> Res
     ensure!(perf.0.wait()?.success(), "`perf record` failed");
 
     let mut script = Command::new("perf");
-    script.args(["script", "--no-inline", "--fields=comm,pid,tid,ip,sym,symoff", "--input"]).arg(&file);
+    // Whether and how it demangles Rust's symbols depends on its version.
+    script
+        .args(["script", "--no-inline", "--no-demangle", "--fields=comm,pid,tid,ip,sym,symoff", "--input"])
+        .arg(&file);
     let output = script.output().context("cannot run `perf script`")?;
     ensure!(output.status.success(), "`perf script` failed: {}", String::from_utf8_lossy(&output.stderr));
     fs::remove_file(file)?;
@@ -83,10 +86,28 @@ fn parse_sample(text: &str) -> Option<StackSample> {
 /// A line `ADDRESS FUNCTION+0xOFFSET`. `None` for an unknown function.
 fn parse_frame(line: &str) -> Option<StackFrame> {
     let (address, symbol) = line.trim().split_once(' ')?;
-    let (function, offset) = symbol.rsplit_once("+0x")?;
+    let (mangled, offset) = symbol.rsplit_once("+0x")?;
     let address = u64::from_str_radix(address, 16).ok()?;
     let offset = u64::from_str_radix(offset, 16).ok()?;
-    Some(StackFrame { function: function.to_owned(), function_address: address.checked_sub(offset)? })
+    let function = without_type_arguments(&format!("{:#}", rustc_demangle::demangle(mangled)));
+    Some(StackFrame { function, function_address: address.checked_sub(offset)? })
+}
+
+/// Turns `<a::B<c::D>>::e::<f::G>` into `<a::B>::e`, so that a function does not pass for a part of the crates of its types.
+fn without_type_arguments(function: &str) -> String {
+    let mut name = String::new();
+    let mut depth = 0;
+    // The arrow of a function pointer's type closes nothing.
+    for character in function.replace("->", "").replace("::<", "<").chars() {
+        let follows_name = name.ends_with(|last: char| last.is_alphanumeric() || last == '_');
+        match character {
+            '<' if depth > 0 || follows_name => depth += 1,
+            '>' if depth > 0 => depth -= 1,
+            _ if depth > 0 => {}
+            _ => name.push(character),
+        }
+    }
+    name
 }
 
 #[cfg(test)]
@@ -99,5 +120,13 @@ mod tests {
         let frame = StackFrame { function: "<A as B>::poll".to_owned(), function_address: 0x1000 };
         let expected = StackSample { process: 80, thread: 82, thread_name: "CPU 0/TCG".into(), frames: vec![frame] };
         assert_eq!(parse_sample(text), Some(expected));
+    }
+
+    #[test]
+    fn symbols_are_demangled_without_type_arguments() {
+        let line = "1010 _RINvNtCsbHqYktxYVhB_5bytes5bytes10owned_dropNtNtCsf0ACORtOBTu_18pollux_replication11page_stream\
+                    21PooledPageFrameBufferEBK_.llvm.2979390795709298350+0x10";
+        assert_eq!(parse_frame(line).unwrap().function, "bytes::bytes::owned_drop");
+        assert_eq!(without_type_arguments("<a::B<fn() -> <c::D>::E> as f::G<u8>>::poll"), "<a::B as f::G>::poll");
     }
 }

@@ -10,7 +10,7 @@ use super::cpu_profile::{SAMPLES_PER_S, StackSample};
 
 /// The loop of a thread that runs tokio's tasks, and the function that polls one.
 const TOKIO_WORKER: &[&str] = &["tokio::runtime::scheduler::multi_thread::worker::"];
-const TOKIO_TASK: &[&str] = &["tokio::runtime::task::core::Core<T,S>::poll"];
+const TOKIO_TASK: &[&str] = &["tokio::runtime::task::core::Core>::poll"];
 /// A write to a memory file holds the file's lock.
 const MEMORY_FILE_WRITE: &[&str] = &["shmem_file_write_iter", "shmem_fallocate", "shmem_file_llseek"];
 /// A page stream waits while another thread does this for it.
@@ -48,6 +48,11 @@ pub(super) struct SerialWork {
     pub(super) process: u32,
     pub(super) name: String,
     pub(super) cpu_s: f64,
+}
+
+/// False if no stack shows one of tokio's tasks. All work would then be charged to threads, and the ceiling be wrong.
+pub(super) fn has_tasks(samples: &[StackSample]) -> bool {
+    samples.iter().any(|sample| sample.frame(TOKIO_WORKER).is_some() && sample.frame(TOKIO_TASK).is_some())
 }
 
 /// The serial work in the samples of a copy over this many `connections`, the busiest first.
