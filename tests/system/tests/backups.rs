@@ -44,9 +44,18 @@ pub(crate) fn back_up(cluster: &TestCluster, guest: &TestGuestClient, via: &str)
 
 /// Adds random data behind the workload's blocks, and returns a command that succeeds if the disk has them.
 pub(crate) fn write_payload(guest: &TestGuestClient, mib: u32) -> String {
-    let sum = format!("dd if=/dev/vda bs=1M skip=32 count={mib} iflag=direct 2> /dev/null | md5sum");
-    guest.shell(&format!("dd if=/dev/urandom of=/dev/vda bs=1M seek=32 count={mib} iflag=fullblock conv=fsync"));
-    format!("{sum} | grep {}", guest.shell(&sum).split(' ').next().unwrap())
+    // An emulated guest needs 40 ms of CPU time to hash a MiB, and beside four other clusters may get a tenth of a core.
+    const PIECE_MIB: u32 = 8;
+    assert!(mib.is_multiple_of(PIECE_MIB));
+    let mut checks = Vec::new();
+    for at in (32..32 + mib).step_by(PIECE_MIB as usize) {
+        guest.shell(&format!(
+            "dd if=/dev/urandom of=/dev/vda bs=1M seek={at} count={PIECE_MIB} iflag=fullblock conv=fsync"
+        ));
+        let sum = format!("dd if=/dev/vda bs=1M skip={at} count={PIECE_MIB} iflag=direct 2> /dev/null | md5sum");
+        checks.push(format!("{sum} | grep -q {}", guest.shell(&sum).split(' ').next().unwrap()));
+    }
+    format!("({} && echo intact)", checks.join(" && "))
 }
 
 #[test]
