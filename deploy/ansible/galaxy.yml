@@ -1,6 +1,6 @@
 namespace: pollux
 name: cluster
-version: 0.5.0
+version: 0.6.0
 readme: README.md
 authors: [The Pollux project]
 description: VMs, volumes, images and snapshots of a Pollux cluster, and an inventory of its VMs

@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// The highest level that this build understands. 0 stands for all versions from before there were levels.
-pub const LEVEL: u32 = 8;
+pub const LEVEL: u32 = 9;
 /// The level from which owners honour leases.
 pub const LEASES_SINCE: u32 = 3;
 /// The level from which an owner can commit to a lease during a migration.
