@@ -24,7 +24,7 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: deploy/packages
+      - run: deploy/packages --package
       - run: deploy/package packages
       - uses: actions/upload-artifact@v4
         with:
