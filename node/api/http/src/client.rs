@@ -24,6 +24,7 @@ use pollux_api::{
     LOG_NEXT_HEADER, ListQuery, REQUEST_MS_MAX, RESPONSE_BYTES_MAX, SCREEN_PROTOCOL, VmSerialConsoleLog, WAIT_MS_MAX,
     console::{ConsoleFrame, ConsoleStartPosition, PROTOCOL},
     request_codec::segment,
+    request_limits,
 };
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{
@@ -417,6 +418,10 @@ impl ApiClient {
         let is_write = method != Method::GET;
         let is_stale = self.stale && !is_write;
         let path = if is_stale { with_query(&path, "stale=true") } else { path };
+
+        // The daemon would refuse these too, but may close the connection before it has all of them.
+        request_limits::check_target(&path)?;
+        request_limits::check_body_length(body.len())?;
 
         // The request comes second, because its head names the node that `connect` has chosen.
         let stream = self.connect().await?;

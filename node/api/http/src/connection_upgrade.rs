@@ -58,19 +58,19 @@ pub(crate) async fn attach(
         ApiError::new(ErrorCode::TooManyRequests, message).hint("detach one of them, or use another node")
     })?;
     let mut console = read(opening).await?;
-    let tasks = context.tasks.clone();
+    let spawner = context.spawner.clone();
     // Requests on the Unix socket have no user, and so no check.
     let revoked = head.extensions.remove::<UserRevocationCheck>().unwrap_or_default();
     let attachment = ConsoleAttachment { context, revoked, _permit: permit };
 
     if let Some(web_socket) = web_socket {
         let bounded = web_socket.max_message_size(MESSAGE_BYTES_MAX).max_frame_size(MESSAGE_BYTES_MAX);
-        let relay = move |client| tasks.track_future(attachment.run(relay_websocket(client, console)));
+        let relay = async move |client| spawner.spawn(attachment.run(relay_websocket(client, console)));
         return Ok(bounded.on_upgrade(relay));
     }
 
     let upgraded = hyper::upgrade::on(Request::from_parts(head, body));
-    tasks.spawn(attachment.run(async move {
+    spawner.spawn(attachment.run(async move {
         // The client may have disconnected before the upgrade.
         if let Ok(client) = upgraded.await {
             let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut console).await;

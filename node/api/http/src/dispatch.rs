@@ -19,9 +19,9 @@ use pollux_api::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::{self, Instant};
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 
-use super::{ApiBackend, REREAD_MS};
+use super::{ApiBackend, REREAD_MS, request_threads::RequestSpawner};
 
 /// The semantics of a verb.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,7 +74,7 @@ pub(crate) struct ApiServerContext {
     pub(crate) backend: Arc<dyn ApiBackend>,
     pub(crate) stop: CancellationToken,
     /// Consoles outlive the request that asked for them.
-    pub(crate) tasks: TaskTracker,
+    pub(crate) spawner: RequestSpawner,
     pub(crate) consoles: crate::shared_limit::SharedLimit,
 }
 
@@ -241,7 +241,7 @@ pub(crate) async fn write<T>(
     })
 }
 
-/// Runs `work` outside the runtime, which also serves Raft and guests' frames. For work that grows with the cluster.
+/// Runs `work` on a thread of its own, so that it holds up no other task. For work that grows with the cluster.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
     pollux_panics::spawn_blocking(crate::caller::bind(work))
         .await

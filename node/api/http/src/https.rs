@@ -1,7 +1,7 @@
-//! The HTTPS API for remote users. It has its own limits, so it cannot starve the Unix socket.
+//! The HTTPS API for remote users. It has its own limits and threads, so it cannot starve the Unix socket.
 //!
 //! ```text
-//!   TCP --> per-address limit --> TLS --> user, origin and role checks --> API routes or web UI
+//!   TCP --> per-address limit --> TLS --> size limits --> user, origin and role checks --> API routes or web UI
 //! ```
 
 mod audit;
@@ -23,12 +23,14 @@ use tokio::{
     time,
 };
 use tokio_rustls::TlsAcceptor;
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 
 pub use self::auth::{SignInPage, WebUi};
 use super::{
-    ApiBackend, routes,
-    server::{ACCEPT_PAUSE_MS, finish_requests, serve_connection},
+    ApiBackend,
+    request_threads::RequestThreads,
+    routes,
+    server::{ACCEPT_PAUSE_MS, serve_connection},
 };
 use auth::ClientAddress;
 use limits::ConnectionLimiter;
@@ -53,9 +55,9 @@ pub async fn serve(
     tls: watch::Receiver<Arc<ServerConfig>>,
     stop: CancellationToken,
 ) {
-    let tasks = TaskTracker::new();
+    let threads = RequestThreads::start("https");
     let limiter = ConnectionLimiter::default();
-    let api = routes::router(backend.clone(), stop.clone(), tasks.clone());
+    let api = routes::router(backend.clone(), stop.clone(), threads.spawner.clone());
     let web_pages = (web_ui.routes)(backend.clone());
     let router = auth::with_auth(api.merge(web_pages), backend, web_ui);
 
@@ -67,7 +69,7 @@ pub async fn serve(
                 let acceptor = TlsAcceptor::from(tls.borrow().clone());
                 let router = router.clone();
                 let stop = stop.clone();
-                tasks.spawn(async move {
+                threads.spawner.spawn(async move {
                     // Anybody can reach the parsers of TLS and HTTP. A panic in them only closes this connection.
                     let _ = contain(WorkKind::Request, connection(stream, from, acceptor, router, stop)).await;
                     drop(permit);
@@ -81,7 +83,7 @@ pub async fn serve(
     }
 
     drop(listener);
-    finish_requests(&tasks, "HTTPS requests").await;
+    threads.finish("HTTPS requests").await;
 }
 
 async fn connection(

@@ -28,6 +28,7 @@ pub mod https;
 mod limited_users;
 mod openapi;
 pub mod remote_cluster;
+mod request_threads;
 mod routes;
 pub mod server;
 pub mod shared_limit;

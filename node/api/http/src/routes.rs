@@ -18,7 +18,7 @@ use pollux_api::{
     request_codec::{ConsoleQuery, DeleteVolumeQuery, ReadQuery},
 };
 use serde_json::{Map, Value};
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 
 use super::{
     ApiBackend, METRICS_CONTENT_TYPE,
@@ -29,6 +29,7 @@ use super::{
     },
     endpoint_table::{types::*, verbs},
     openapi::{self, ApiResponseFormat, ApiRoute, schema_of},
+    request_threads::RequestSpawner,
     shared_limit::SharedLimit,
 };
 
@@ -160,8 +161,8 @@ fn all() -> impl Iterator<Item = &'static ApiRoute> {
 }
 
 /// All of the API.
-pub(crate) fn router(backend: Arc<dyn ApiBackend>, stop: CancellationToken, tasks: TaskTracker) -> Router {
-    api_router().with_state(ApiServerContext { backend, stop, tasks, consoles: SharedLimit::default() })
+pub(crate) fn router(backend: Arc<dyn ApiBackend>, stop: CancellationToken, spawner: RequestSpawner) -> Router {
+    api_router().with_state(ApiServerContext { backend, stop, spawner, consoles: SharedLimit::default() })
 }
 
 /// The minimum role for a route. Unlisted routes require an admin.
@@ -197,12 +198,12 @@ fn api_router() -> Router<ApiServerContext> {
 }
 
 /// The only part of the API that may be served without authentication.
-pub(crate) fn metrics_only(backend: Arc<dyn ApiBackend>, stop: CancellationToken, tasks: TaskTracker) -> Router {
+pub(crate) fn metrics_only(backend: Arc<dyn ApiBackend>, stop: CancellationToken, spawner: RequestSpawner) -> Router {
     Router::new()
         .route("/metrics", get(metrics))
         .fallback(async || ErrorResponse(ApiError::new(ErrorCode::RouteNotFound, "only /metrics is served here")))
         .method_not_allowed_fallback(no_such_method)
-        .with_state(ApiServerContext { backend, stop, tasks, consoles: SharedLimit::default() })
+        .with_state(ApiServerContext { backend, stop, spawner, consoles: SharedLimit::default() })
 }
 
 /// Fails every request with `error`.

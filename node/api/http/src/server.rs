@@ -1,12 +1,13 @@
 //! The API server: accepts connections, limits their number and duration, and closes them at shutdown.
 //!
-//! The daemon calls [`serve`] once and cancels the token when it stops. Each connection is a tracked task, so none
-//! outlives the server.
+//! The daemon calls [`serve`] once and cancels the token when it stops. Each connection is a task on the server's
+//! own [`RequestThreads`], so none outlives the server or delays the daemon's runtime.
 
 use std::{io, path::Path, sync::Arc, time::Duration};
 
 use axum::{
     Router,
+    http::header,
     response::{IntoResponse as _, Response},
 };
 use futures::FutureExt as _;
@@ -20,13 +21,20 @@ use hyper_util::{
     rt::{TokioIo, TokioTimer},
     service::TowerToHyperService,
 };
-use pollux_api::ApiError;
+use pollux_api::{ApiError, request_limits};
 use pollux_panics::{Panicked, WorkKind, contain};
 use tokio::{net::TcpListener, sync::Semaphore, time};
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use super::{ApiBackend, console::Duplex, dispatch::ErrorResponse, routes, unix_socket_listener::ApiSocket};
+use super::{
+    ApiBackend,
+    console::Duplex,
+    dispatch::ErrorResponse,
+    request_threads::{GRACE, RequestSpawner, RequestThreads},
+    routes,
+    unix_socket_listener::ApiSocket,
+};
 
 pub use super::unix_socket_listener::ApiServeError;
 
@@ -36,8 +44,6 @@ const CONNECTIONS_MAX: usize = 128;
 const SCRAPES_MAX: usize = 8;
 /// A client gets this many milliseconds to send a request's head, its first as well as its next.
 const HEAD_MS_MAX: u64 = 60_000;
-/// Grace period for in-flight requests at shutdown, in milliseconds.
-const GRACE_MS: u64 = 2_000;
 /// After a failed accept (too many open files), the next try waits this many milliseconds.
 pub(crate) const ACCEPT_PAUSE_MS: u64 = 100;
 
@@ -48,9 +54,9 @@ pub(crate) const ACCEPT_PAUSE_MS: u64 = 100;
 pub async fn serve(backend: Arc<dyn ApiBackend>, socket: &Path, stop: CancellationToken) -> Result<(), ApiServeError> {
     let listener = ApiSocket::bind(socket)?;
     info!(socket = %socket.display(), "serving the API");
-    let tasks = TaskTracker::new();
-    let router = routes::router(backend, stop.clone(), tasks.clone());
-    serve_socket(&listener, &router, tasks, stop).await;
+    let threads = RequestThreads::start("api");
+    let router = routes::router(backend, stop.clone(), threads.spawner.clone());
+    serve_socket(&listener, &router, threads, stop).await;
     Ok(())
 }
 
@@ -61,17 +67,17 @@ pub async fn serve(backend: Arc<dyn ApiBackend>, socket: &Path, stop: Cancellati
 /// As [`serve`].
 pub async fn serve_error(error: ApiError, socket: &Path, stop: CancellationToken) -> Result<(), ApiServeError> {
     let listener = ApiSocket::bind(socket)?;
-    serve_socket(&listener, &routes::error_router(error), TaskTracker::new(), stop).await;
+    serve_socket(&listener, &routes::error_router(error), RequestThreads::start("api"), stop).await;
     Ok(())
 }
 
-async fn serve_socket(listener: &ApiSocket, router: &Router, tasks: TaskTracker, stop: CancellationToken) {
+async fn serve_socket(listener: &ApiSocket, router: &Router, threads: RequestThreads, stop: CancellationToken) {
     // Notifies systemd, if present, so that `systemctl start` returns only once the API responds.
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
         warn!(%error, "cannot notify the service manager that the daemon is ready");
     }
-    accept_loop(|| listener.accept(), CONNECTIONS_MAX, "to the API", router, &tasks, &stop).await;
-    finish_requests(&tasks, "requests").await;
+    accept_loop(|| listener.accept(), CONNECTIONS_MAX, "to the API", router, &threads.spawner, &stop).await;
+    threads.finish("requests").await;
 }
 
 /// Serves up to `limit` connections at a time, each in a task of its own, until `stop` is cancelled.
@@ -80,7 +86,7 @@ async fn accept_loop<S: Duplex + 'static, F: Future<Output = io::Result<S>>>(
     limit: usize,
     purpose: &str,
     router: &Router,
-    tasks: &TaskTracker,
+    spawner: &RequestSpawner,
     stop: &CancellationToken,
 ) {
     let permits = Arc::new(Semaphore::new(limit));
@@ -97,7 +103,7 @@ async fn accept_loop<S: Duplex + 'static, F: Future<Output = io::Result<S>>>(
             Ok(stream) => {
                 // This outer boundary is for the HTTP parser. Its client gets no response.
                 let connection = contain(WorkKind::Request, serve_connection(stream, router.clone(), stop.clone()));
-                tasks.spawn(connection.map(move |_| drop(permit)));
+                spawner.spawn(connection.map(move |_| drop(permit)));
             }
             Err(error) => {
                 warn!(%error, "a connection {purpose} could not be accepted");
@@ -107,29 +113,26 @@ async fn accept_loop<S: Duplex + 'static, F: Future<Output = io::Result<S>>>(
     }
 }
 
-/// Gives the requests in flight their grace period at shutdown. `what` names them in the log.
-pub(crate) async fn finish_requests(tasks: &TaskTracker, what: &str) {
-    tasks.close();
-    if time::timeout(Duration::from_millis(GRACE_MS), tasks.wait()).await.is_err() {
-        warn!(open = tasks.len(), "{what} did not finish in time");
-    }
-}
-
 /// Serves `GET /metrics`, and nothing else, to whoever connects to `listener`, until `stop` is cancelled.
 pub async fn serve_metrics(backend: Arc<dyn ApiBackend>, listener: TcpListener, stop: CancellationToken) {
     if let Ok(address) = listener.local_addr() {
         info!(%address, "serving metrics");
     }
-    let tasks = TaskTracker::new();
-    let router = routes::metrics_only(backend, stop.clone(), tasks.clone());
+    let threads = RequestThreads::start("metrics");
+    let router = routes::metrics_only(backend, stop.clone(), threads.spawner.clone());
     let accept = || async { listener.accept().await.map(|(stream, _)| stream) };
-    accept_loop(accept, SCRAPES_MAX, "for metrics", &router, &tasks, &stop).await;
-    finish_requests(&tasks, "scrapes").await;
+    accept_loop(accept, SCRAPES_MAX, "for metrics", &router, &threads.spawner, &stop).await;
+    threads.finish("scrapes").await;
 }
 
 /// Handles one request, including its authentication. A panic fails only this request (safety rule 36), which leaves
 /// no more undone than if its client had disconnected.
 async fn respond(router: Router, request: Request<Incoming>) -> Result<Response, !> {
+    if let Err(error) = check_head(&request) {
+        // Nobody has signed in yet, so the client must not keep its connection slot.
+        return Ok(([(header::CONNECTION, "close")], ErrorResponse(error)).into_response());
+    }
+
     let is_read = request.method().is_safe();
     let handling = async move { TowerToHyperService::new(router).call(request).await };
     let error = match contain(WorkKind::Request, handling).await {
@@ -138,6 +141,12 @@ async fn respond(router: Router, request: Request<Incoming>) -> Result<Response,
         Err(panicked) => ApiError::unknown(format!("{panicked}: the change may or may not have happened")),
     };
     Ok(ErrorResponse(error.hint(Panicked::HINT)).into_response())
+}
+
+/// Checks the limits on a request's head, for all routes of all servers. Its body is checked when it is read.
+fn check_head(request: &Request<Incoming>) -> Result<(), ApiError> {
+    let headers = request.headers().iter().map(|(name, value)| (name.as_str(), value.len()));
+    Ok(request_limits::check_head(request.method().as_str(), &request.uri().to_string(), headers)?)
 }
 
 /// Serves one connection. At shutdown it completes the in-flight request and accepts no more.
@@ -153,7 +162,7 @@ pub(crate) async fn serve_connection(stream: impl Duplex + 'static, router: Rout
         result = &mut connection => result,
         () = stop.cancelled() => {
             connection.as_mut().graceful_shutdown();
-            time::timeout(Duration::from_millis(GRACE_MS), connection).await.unwrap_or(Ok(()))
+            time::timeout(GRACE, connection).await.unwrap_or(Ok(()))
         }
     };
     if let Err(error) = result {

@@ -49,6 +49,7 @@ mod recycle_bin;
 mod replica_verification;
 mod repository;
 pub mod request_codec;
+pub mod request_limits;
 mod resource_usage;
 mod scheduling;
 mod self_healing;
@@ -133,6 +134,7 @@ pub use repository::{
     RemoveRepository, RepositoryCheckView, RepositoryHostCheck, RepositoryLossView, RepositoryView, SecretText,
     SetRepository, VerifyRepository,
 };
+pub use request_limits::BODY_BYTES_MAX;
 pub use resource_usage::{ResourceUsageSample, UsageView};
 pub use scheduling::{
     BalanceVmsRequest, DrainNode, DrainPlan, DrainView, HealingView, LoadBalancePlanView, PlannedBalanceMigration,
@@ -166,8 +168,6 @@ pub use volume::{
     MoveVolume, ReplicaState, ReplicaView, VolumeHealth, VolumeMoveView, VolumeRestoreView, VolumeView, WriterView,
 };
 
-/// Largest request body in bytes.
-pub const BODY_BYTES_MAX: usize = 1024 * 1024;
 /// Largest response that a client accepts, in bytes.
 pub const RESPONSE_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Request timeout in milliseconds.

@@ -3,7 +3,7 @@
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Map, Value};
 
-use crate::{ApiError, DeleteVolume, console::ConsoleStartPosition};
+use crate::{ApiError, DeleteVolume, console::ConsoleStartPosition, request_limits};
 
 /// Query parameters of a read.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, schemars::JsonSchema)]
@@ -69,9 +69,11 @@ impl ConsoleQuery {
 /// A JSON body. Empty stands for `{}`, so that verbs without options need no body.
 ///
 /// # Errors
-/// The body does not match the type.
+/// The body exceeds one of the [`request_limits`], or does not match the type.
 pub fn body<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     let text: &[u8] = if bytes.is_empty() { b"{}" } else { bytes };
+    // The limits come first: the type's own parsers already work on the texts, and their errors quote them.
+    request_limits::check_body(&serde_json::from_slice(text).map_err(|error| invalid_body(&error))?)?;
     serde_json::from_slice(text).map_err(|error| invalid_body(&error))
 }
 

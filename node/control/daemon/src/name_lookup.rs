@@ -5,6 +5,9 @@ use pollux_state::{ClusterState, id::NodeId, node::Node, vm::Vm};
 
 use crate::visibility;
 
+/// The most wrong, missing or extra letters that count as a typo.
+const TYPOS_MAX: usize = 2;
+
 /// The host with this name, unless it is drained.
 pub(crate) fn find_schedulable_host(state: &ClusterState, name: &str) -> Result<NodeId, ApiError> {
     let node = find_host(state, name)?;
@@ -52,8 +55,8 @@ pub(crate) fn not_found<'a>(
     names: impl Iterator<Item = &'a str>,
     list: &str,
 ) -> ApiError {
-    // Up to two wrong, missing or extra letters count as a typo.
-    let near = names.filter(|known| edit_distance(known, name) <= 2).min_by_key(|known| edit_distance(known, name));
+    let typos = |known: &'a str| Some((edit_distance(known.as_bytes(), name.as_bytes(), TYPOS_MAX)?, known));
+    let near = names.filter_map(typos).min_by_key(|(typos, _)| *typos).map(|(_, known)| known);
     let hint = match near {
         Some(near) => format!("did you mean {near}? See `{list}`"),
         None => format!("see `{list}` for the existing names"),
@@ -61,28 +64,35 @@ pub(crate) fn not_found<'a>(
     ApiError::new(code, format!("there is no {what} called {name}")).hint(hint)
 }
 
-/// Edit distance (Levenshtein): how many letters two names differ by.
-fn edit_distance(from: &str, to: &str) -> usize {
-    let to: Vec<char> = to.chars().collect();
-    // `row[n]` is the distance between the letters of `from` so far and the first `n` letters of `to`.
-    let mut row: Vec<usize> = (0..=to.len()).collect();
-    for (line, from_letter) in from.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = line + 1;
-        for (column, to_letter) in to.iter().enumerate() {
-            let replaced = diagonal + usize::from(from_letter != *to_letter);
-            let inserted = row[column] + 1;
-            let deleted = row[column + 1] + 1;
-            diagonal = row[column + 1];
-            row[column + 1] = replaced.min(inserted).min(deleted);
-        }
+/// The number of letters by which two names differ (Levenshtein distance); `None` if it exceeds `max`. For a small
+/// `max` the time is linear in the shorter name.
+fn edit_distance(from: &[u8], to: &[u8], max: usize) -> Option<usize> {
+    if from.len().abs_diff(to.len()) > max {
+        return None;
     }
-    row[to.len()]
+    let common = from.iter().zip(to).take_while(|(one, other)| one == other).count();
+    let (from, to) = (&from[common..], &to[common..]);
+    if from.is_empty() || to.is_empty() {
+        return Some(from.len() + to.len());
+    }
+
+    // The first letter is wrong, extra or missing.
+    let left = max.checked_sub(1)?;
+    let rests = [(&from[1..], &to[1..]), (&from[1..], to), (from, &to[1..])];
+    Some(1 + rests.into_iter().filter_map(|(from, to)| edit_distance(from, to, left)).min()?)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn up_to_two_letters_are_a_typo() {
+        let typos = |name: &str| edit_distance(b"web-01", name.as_bytes(), TYPOS_MAX);
+        assert_eq!(["web-01", "web-02", "web01", "xweb-01"].map(typos), [0, 1, 1, 1].map(Some));
+        assert_eq!(["wbe-01", "web-", "eb-01x", "web-01ab"].map(typos), [Some(2); 4]);
+        assert_eq!(["web", "db-10", "", &"web-01".repeat(100_000)].map(typos), [None; 4]);
+    }
 
     #[test]
     fn a_not_found_error_names_the_missing_object() {

@@ -45,7 +45,7 @@ use pollux_api::{CreateVm, RecycleBinView, SingleSignOnView, UserView};
 pub use cluster_view_model::ClusterOverview;
 use cluster_view_model::PageRenderContext;
 pub use page_layout::sign_in;
-pub use routes::WEB_UI;
+pub use routes::{WEB_UI, page_routes};
 
 /// One of the pages, with what it needs beyond the overview.
 #[derive(Debug, Clone)]

@@ -61,6 +61,11 @@ const ROUTES: [(&str, RouteBuilder); 15] = [
     ("/parts/repositories/{name}/vms/{vm}", || get(vm_backups)),
 ];
 
+/// The routes of the pages, for tests that cover them all.
+pub fn page_routes() -> impl Iterator<Item = &'static str> {
+    ROUTES.into_iter().map(|(path, _)| path)
+}
+
 fn routes(backend: Arc<dyn ApiBackend>) -> Router {
     ROUTES
         .iter()

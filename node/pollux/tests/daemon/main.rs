@@ -40,6 +40,7 @@ mod notifications;
 mod process_harness;
 mod readdress;
 mod rebuild;
+mod request_limits;
 mod single_sign_on;
 mod stale_reads;
 mod storage;
