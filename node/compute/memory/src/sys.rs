@@ -352,3 +352,9 @@ pub(crate) fn own_userfaultfd() -> Result<std::os::fd::OwnedFd, Errno> {
     // of a `SharedMapping`, in asynchronous mode, in which no access ever waits for an answer.
     unsafe { rustix::mm::userfaultfd(flags | UserfaultfdFlags::from_bits_retain(USER_MODE_ONLY)) }
 }
+
+/// Has glibc's allocator release the free pages of all its arenas.
+pub(crate) fn trim_heap() {
+    // SAFETY: it takes the allocator's own locks, and touches only memory that is free.
+    unsafe { libc::malloc_trim(0) };
+}

@@ -261,6 +261,7 @@ impl NodeStorage {
         storage.spawn(storage.clone().follow_state());
         storage.spawn(storage.clone().purge_for_space());
         storage.spawn(release_idle_buffers());
+        storage.spawn(storage.clone().forget_deleted());
         storage
     }
 
@@ -364,6 +365,16 @@ impl NodeStorage {
 
     fn watch_volume(&self, volume: VolumeId) -> VolumeWatch {
         self.inner.watchers.subscribe(volume, self.inner.consensus.watch())
+    }
+
+    /// Drops what this node remembers of deleted volumes and replicas, at intervals.
+    async fn forget_deleted(self) {
+        const INTERVAL: Duration = Duration::from_mins(1);
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            self.inner.watchers.forget_unwatched();
+            self.inner.registry.forget_removed(|replica| self.state().was_replica_removed(replica)).await;
+        }
     }
 
     /// Passes each change of the state on to the volumes that it affects.

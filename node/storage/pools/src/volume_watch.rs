@@ -32,6 +32,11 @@ impl VolumeWatchers {
             all.remove(&volume);
         }
     }
+
+    /// Forgets the volumes that no task watches. A deleted one gets no further notification that would do so.
+    pub(super) fn forget_unwatched(&self) {
+        self.by_volume.lock().retain(|_, watchers| !watchers.is_closed());
+    }
 }
 
 impl VolumeWatch {

@@ -250,6 +250,17 @@ impl ReplicaRegistry {
         }
     }
 
+    /// Closes and forgets the replicas for which `was_removed` holds. Their IDs are never used again.
+    pub async fn forget_removed(&self, was_removed: impl Fn(ReplicaId) -> bool) {
+        let mut removed: Vec<ReplicaId> = self.inner.entries.lock().by_id.keys().copied().collect();
+        removed.retain(|replica| was_removed(*replica));
+        for replica in removed {
+            // The entry stays until then, because the deletion of the replica's files waits on it.
+            self.end_session(replica, "the replica was removed").await;
+            self.inner.entries.lock().by_id.remove(&replica);
+        }
+    }
+
     /// Ends all sessions and waits until everything is closed; nothing is opened from here on.
     pub async fn close(&self) {
         let all: Vec<ReplicaId> = {

@@ -432,6 +432,18 @@ async fn replica_rolls_back_to_the_takeover_epoch() {
 }
 
 #[tokio::test]
+async fn only_a_removed_replica_is_forgotten() {
+    let fixture = with_half_an_epoch().await;
+    let known = || fixture.registry.inner.entries.lock().by_id.len();
+
+    fixture.registry.forget_removed(|replica| replica != REPLICA).await;
+    assert_eq!(known(), 1);
+
+    fixture.registry.forget_removed(|replica| replica == REPLICA).await;
+    assert_eq!(known(), 0);
+}
+
+#[tokio::test]
 async fn undo_log_outlasts_a_reconnection_to_the_storage() {
     let fixture = with_half_an_epoch().await;
     fixture.registry.interrupt_session(claim(1, 5).replica, "its server has restarted").await;

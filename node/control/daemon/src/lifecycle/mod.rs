@@ -1,6 +1,7 @@
 //! Starting and stopping the daemon.
 
 mod crash_report;
+mod heap_release;
 pub(crate) mod host_exit;
 pub(crate) mod poisonous_entry;
 mod rescue_lease;

@@ -41,7 +41,7 @@ use crate::{
     error::DaemonRunError,
     host_secrets,
     lifecycle::{
-        crash_report, poisonous_entry, rescue_lease,
+        crash_report, heap_release, poisonous_entry, rescue_lease,
         shutdown::{self, ShutdownSignal},
         startup_entries, watchdog,
     },
@@ -172,6 +172,7 @@ pub async fn run_with(
         run.monitor(),
         run.do_cluster_work(),
         run.api_stop.run_until_cancelled(Box::pin(crate::nodes::links::configure(&run.daemon.nodes))),
+        run.api_stop.run_until_cancelled(heap_release::run()),
         run.inject_faults(),
         run.serve_metrics(metrics_listener)
     );
@@ -207,7 +208,7 @@ impl RunningDaemon {
         let daemon = self.daemon.clone();
         let settings = self.config.port.clone();
         let stop = self.api_stop.clone();
-        // A separate task, so that neither untrusted clients nor certificate I/O block the rest.
+        // A separate task, so that neither a flood of connections nor certificate I/O blocks the rest.
         let served = TaskTracker::new().spawn(async move {
             let port = Box::pin(https::run(&daemon.access, daemon.clone(), settings.as_ref(), &stop));
             tokio::join!(port, stop.run_until_cancelled(supervise(|| daemon.transfers.uploads.sweep())));
