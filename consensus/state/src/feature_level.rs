@@ -136,6 +136,10 @@ pub const IMAGE_FIRMWARE_SINCE: u32 = 8;
 pub const OWN_VOLUMES_SINCE: u32 = 8;
 /// The level from which a part of each shared limit is reserved for the cluster and its admins.
 pub const RESERVES_SINCE: u32 = 8;
+/// The level from which the log also refuses to copy a running VM of hardware version 0 with nested virtualisation.
+pub const INHERITED_NESTING_REFUSED_SINCE: u32 = 9;
+/// The level from which a VM records the TSC frequency with which its guest has booted.
+pub const GUEST_TSC_SINCE: u32 = 9;
 /// The level from which tags have quotas, and backup jobs can protect their backups.
 pub const QUOTAS_SINCE: u32 = 8;
 /// The level from which each group's networks count for its own tags, a trunk needs no untagged network, a shared

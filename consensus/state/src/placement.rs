@@ -432,7 +432,7 @@ impl<'a> VmScheduler<'a> {
     pub fn live_blockers(&self, vm: &Vm, from: NodeId, to: NodeId) -> Vec<PlacementBlocker> {
         let Some(from) = self.state.nodes.get(&from) else { return Vec::new() };
         let Some(to) = self.state.nodes.get(&to) else { return Vec::new() };
-        let mut blockers = live_blockers(self.state, &vm.spec, from, to);
+        let mut blockers = live_blockers(self.state, vm, from, to);
         if vm.pair.is_some()
             && let Err(refusal) = self.state.check_pair_share(vm, to.id)
         {

@@ -508,6 +508,10 @@ pub struct Vm {
     /// The memory that its guest booted with, in MiB, if the VM has grown since.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boot_memory_mib: Option<u64>,
+    /// The frequency of its guest's TSC in kHz, which is that of the host on which the guest has booted. `None`: it is
+    /// stopped or emulated, or has booted below [`GUEST_TSC_SINCE`](crate::feature_level::GUEST_TSC_SINCE).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tsc_khz: Option<u32>,
     /// The repository and the time of its newest backup when it went to the recycle bin, which removes its tasks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup_before_deletion: Option<(RepositoryId, UnixMs)>,
@@ -612,6 +616,7 @@ impl Vm {
     pub(crate) fn end_run(&mut self) {
         self.pending_reboot = None;
         self.boot_memory_mib = None;
+        self.tsc_khz = None;
         if let Some(next) = self.next_spec.take() {
             self.spec = *next;
         }

@@ -120,6 +120,7 @@ fn guest(number: u64, home: NodeId, memory_mib: u64) -> Vm {
         failed_starts: 0,
         generation_id: None,
         boot_memory_mib: None,
+        tsc_khz: None,
         phase_changed_at: 0,
         created_at: 0,
         protection: Protection::Restart,

@@ -63,7 +63,7 @@ impl ClusterState {
             let why = "lockstep cannot protect a VM with a TPM until all nodes are upgraded; use restart protection";
             return Err(Refusal::invalid("protection", why));
         }
-        if let Some(why) = spec.nesting_blocker() {
+        if let Some(why) = self.nesting_refusal(spec) {
             return Err(Refusal::invalid("protection", why));
         }
         // The loss of a host must leave a quorum to commit the takeover, and another host.

@@ -72,7 +72,7 @@ impl LogEntryApplier<'_> {
         if let Some(owner) = vm.phase.owner() {
             self.check_incarnation(vm, owner)?;
         }
-        if !cold && let Some(why) = vm.spec.nesting_blocker() {
+        if !cold && let Some(why) = self.state.nesting_refusal(&vm.spec) {
             return Err(Refusal::invalid("vm", why));
         }
         if self.state.migration_swaps_roles(vm, to)

@@ -5,7 +5,7 @@ use alloc::{format, string::ToString};
 use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     command::{ApplyOutcome, Refusal},
-    feature_level::{CRASH_RESCUE_SINCE, UUIDS_SINCE},
+    feature_level::{CRASH_RESCUE_SINCE, GUEST_TSC_SINCE, UUIDS_SINCE},
     frozen_reason_texts::STARTS,
     id::{Generation, Incarnation, OpId, Owner, VmId},
     limits::STEADY_RUN_MS,
@@ -44,10 +44,13 @@ impl LogEntryApplier<'_> {
         // older daemon would start the guest without it.
         let uuid = (self.state.level >= UUIDS_SINCE).then(|| SmbiosUuid::from_proposal(self.proposal.id));
         let start = self.proposal.id;
+        let host_tsc = self.state.nodes.get(&by).and_then(|node| node.capabilities.tsc());
+        let tsc_khz = host_tsc.filter(|_| self.state.level >= GUEST_TSC_SINCE).map(|tsc| tsc.khz);
         let vm = self.vm_mut(id)?;
         // A guest that died with its daemon was never released, so changes may still be waiting for its run to end.
         vm.end_run();
         vm.spec.uuid = vm.spec.uuid.or(uuid);
+        vm.tsc_khz = tsc_khz;
         // This is the ID from which a guest learns that its disk went back in time, not the fencing generation.
         vm.assign_generation_id(start);
 

@@ -46,6 +46,7 @@ impl LogEntryApplier<'_> {
             failed_starts: 0,
             generation_id: None,
             boot_memory_mib: None,
+            tsc_khz: None,
             phase_changed_at: now,
             created_at: now,
             protection: Protection::default(),

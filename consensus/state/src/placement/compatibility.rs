@@ -4,18 +4,24 @@
 use alloc::{format, vec::Vec};
 
 use super::{PlacementBlocker, PlacementBlockerKind};
-use crate::{ClusterState, feature_level::HEALING_SINCE, node::Node, vm::VmSpec};
+use crate::{
+    ClusterState,
+    feature_level::HEALING_SINCE,
+    node::Node,
+    vm::{Vm, VmSpec},
+};
 
-/// All differences between the two hosts that block a live migration of such a VM, or lockstep with `to` as the
+/// All differences between the two hosts that block a live migration of the VM, or lockstep with `to` as the
 /// secondary.
 #[must_use]
-pub fn live_blockers(state: &ClusterState, spec: &VmSpec, from: &Node, to: &Node) -> Vec<PlacementBlocker> {
+pub fn live_blockers(state: &ClusterState, vm: &Vm, from: &Node, to: &Node) -> Vec<PlacementBlocker> {
+    let spec = &vm.spec;
     let checks = [
         check_tracking(from),
         spec.nesting_blocker().map(|message| PlacementBlocker { kind: PlacementBlockerKind::Cpu, message }),
         check_qemu(state, from, to),
         check_accelerator(from, to),
-        check_tsc(from, to),
+        check_tsc(vm, from, to),
         check_cpus(spec, from, to),
         check_firmware(spec, from, to),
     ];
@@ -63,17 +69,18 @@ fn check_accelerator(from: &Node, to: &Node) -> Option<PlacementBlocker> {
 }
 
 /// Blocks a target on which the guest's time stamp counter (TSC) would run at another speed. The guest keeps time by
-/// it.
-fn check_tsc(from: &Node, to: &Node) -> Option<PlacementBlocker> {
+/// it, and keeps the frequency of the host on which it has booted.
+fn check_tsc(vm: &Vm, from: &Node, to: &Node) -> Option<PlacementBlocker> {
     // A host reports no TSC if QEMU emulates it, or if nothing is known.
     let here = from.capabilities.tsc()?;
     let there = to.capabilities.tsc()?;
-    if there.supports(here.khz) {
+    let guest_khz = vm.tsc_khz.unwrap_or(here.khz);
+    if there.supports(guest_khz) {
         return None;
     }
     let message = format!(
-        "the guest's TSC runs at {} kHz, but that of {} runs at {} kHz, and its CPUs lack TSC scaling",
-        here.khz, to.name, there.khz
+        "the guest's TSC runs at {guest_khz} kHz, but that of {} runs at {} kHz, and its CPUs lack TSC scaling",
+        to.name, there.khz
     );
     Some(PlacementBlocker { kind: PlacementBlockerKind::Tsc, message })
 }

@@ -640,6 +640,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
         pending_reboot,
         takeover,
         successor,
+        tsc_khz: Some(u32::MAX),
         backup_before_deletion: Some((crate::backup::RepositoryId(u64::MAX), u64::MAX)),
         ..state.vms[&WEB].clone()
     };

@@ -74,22 +74,62 @@ fn affinity_and_host_blockers_are_reported() {
 }
 
 #[test]
-fn nested_virtualisation_is_off_unless_requested_and_only_a_warning_for_older_vms() {
+fn nested_virtualisation_is_off_unless_requested_and_blocks_vms_of_any_version() {
     let vm = |hardware_version, cpu: &str| crate::vm::VmSpec { hardware_version, cpu: cpu.into(), ..spec("web") };
-    for (version, cpu, in_qemu, is_blocked, is_warned) in [
-        (1, "host", "host,vmx=off,svm=off", false, false),
-        (1, "host,+vmx", "host,+vmx,svm=off", true, false),
-        (1, "EPYC,svm", "EPYC,svm,vmx=off", true, false),
-        (1, "host,svm=on,-svm,vmx=on,vmx=off", "host,svm=on,-svm,vmx=on,vmx=off", false, false),
-        (0, "host", "host", false, true),
-        (0, "qemu64,+vmx", "qemu64,+vmx", false, true),
-        (0, "host,-vmx,-svm", "host,-vmx,-svm", false, false),
-        (0, "qemu64", "qemu64", false, false),
+    for (version, cpu, in_qemu, is_blocked) in [
+        (1, "host", "host,vmx=off,svm=off", false),
+        (1, "host,+vmx", "host,+vmx,svm=off", true),
+        (1, "EPYC,svm", "EPYC,svm,vmx=off", true),
+        (1, "host,svm=on,-svm,vmx=on,vmx=off", "host,svm=on,-svm,vmx=on,vmx=off", false),
+        (0, "host", "host", true),
+        (0, "qemu64,+vmx", "qemu64,+vmx", true),
+        (0, "qemu64,+vmx,-vmx,-svm", "qemu64,+vmx,-vmx,-svm", false),
+        (0, "host,-vmx,-svm", "host,-vmx,-svm", false),
+        (0, "qemu64", "qemu64", false),
     ] {
         let vm = vm(version, cpu);
-        assert_eq!(vm.qemu_cpu(), in_qemu);
-        assert_eq!((vm.nesting_blocker().is_some(), vm.nesting_warning().is_some()), (is_blocked, is_warned), "{cpu}");
+        assert_eq!((vm.qemu_cpu().as_str(), vm.nesting_blocker().is_some()), (in_qemu, is_blocked), "{cpu}");
     }
+}
+
+#[test]
+fn log_refuses_to_copy_an_older_vm_with_nested_virtualisation_from_its_level_on() {
+    let at_level = |level| {
+        let mut cluster = ClusterStateFixture::with_web_running();
+        cluster.state.level = level;
+        let web = &mut cluster.state.vms.get_mut(&WEB).expect("web").spec;
+        (web.hardware_version, web.cpu) = (0, "host".into());
+        cluster
+    };
+
+    at_level(8).accept(N1, begin_migration(1, N2));
+    at_level(8).accept(N1, protect(Protection::Lockstep));
+    for command in [begin_migration(1, N2), protect(Protection::Lockstep)] {
+        at_level(9).refuse_with(N1, command, "--cpu host,-vmx,-svm");
+    }
+}
+
+#[test]
+fn guest_keeps_the_tsc_frequency_with_which_it_has_booted() {
+    let mut cluster = ClusterStateFixture::with_web();
+    cluster.state.level = crate::feature_level::GUEST_TSC_SINCE;
+    // Only n2 scales the TSC. Its own frequency is that of n3.
+    for (node, khz, scales) in [(N1, 2_000_000, false), (N2, 3_000_000, true), (N3, 3_000_000, false)] {
+        let facts = &mut cluster.state.nodes.get_mut(&node).expect("a node").capabilities;
+        *facts = facts.clone().with_tsc(crate::node::HostTscInfo { khz, scales });
+    }
+    let blocks_from_n2 = |state: &ClusterState, to: NodeId| {
+        let blockers = live_blockers(state, &state.vms[&WEB], &state.nodes[&N2], &state.nodes[&to]);
+        blockers.iter().any(|blocker| blocker.kind == crate::placement::PlacementBlockerKind::Tsc)
+    };
+
+    cluster.accept(N1, claim(0, FIRST_RUN));
+    assert_eq!(cluster.web().tsc_khz, Some(2_000_000));
+    assert_eq!([N1, N3].map(|to| blocks_from_n2(&cluster.state, to)), [false, true]);
+
+    cluster.accept(N1, release(1, FIRST_RUN, VmStopCause::GuestPowerOff));
+    assert_eq!(cluster.web().tsc_khz, None);
+    assert_eq!([N1, N3].map(|to| blocks_from_n2(&cluster.state, to)), [true, false], "the control: n2's frequency");
 }
 
 #[test]
@@ -193,8 +233,10 @@ fn live_migration_needs_compatible_cpus() {
         *facts = facts.clone().with_cpu(vendor, model, &[]);
     }
     let messages = |cpu: &str, to: NodeId| -> Vec<String> {
-        let spec = &crate::vm::VmSpec { cpu: cpu.into(), ..state.vms[&VmId(1)].spec.clone() };
-        let blockers = live_blockers(&state, spec, &state.nodes[&N1], &state.nodes[&to]);
+        let mut vm = state.vms[&VmId(1)].clone();
+        vm.spec.cpu = cpu.into();
+        vm.spec.hardware_version = 1;
+        let blockers = live_blockers(&state, &vm, &state.nodes[&N1], &state.nodes[&to]);
         blockers.into_iter().map(|blocker| blocker.message).collect()
     };
     assert!(messages("qemu64,+ssse3", N2)[0].contains("are GenuineIntel, those of n2 are AuthenticAMD"));
@@ -220,7 +262,7 @@ fn running_vm_migrates_to_a_newer_qemu_but_not_back() {
     }
     let mut is_possible = |level, from, to| {
         state.level = level;
-        live_blockers(&state, &state.vms[&VmId(1)].spec, &state.nodes[&from], &state.nodes[&to]).is_empty()
+        live_blockers(&state, &state.vms[&VmId(1)], &state.nodes[&from], &state.nodes[&to]).is_empty()
     };
     assert_eq!(
         [(N1, N2), (N2, N1), (N1, N3), (N3, N1)].map(|(from, to)| is_possible(7, from, to)),

@@ -6,6 +6,7 @@
 use alloc::{format, string::String};
 
 use super::VmSpec;
+use crate::{ClusterState, feature_level::INHERITED_NESTING_REFUSED_SINCE};
 
 /// The CPU flags for nested virtualisation: Intel's and AMD's.
 const FLAGS: [&str; 2] = ["vmx", "svm"];
@@ -37,14 +38,13 @@ impl VmSpec {
         cpu
     }
 
-    /// The reason why it can neither migrate live nor be in lockstep, if it has requested nested virtualisation.
+    /// The reason why it can neither migrate live nor be in lockstep, if its guest may have nested virtualisation.
     #[must_use]
     pub fn nesting_blocker(&self) -> Option<String> {
-        let flag = FLAGS.into_iter().find(|flag| self.cpu_flag(flag) == Some(true))?;
-        // VMs of earlier releases keep what they could do, and get a warning.
         if self.hardware_version == 0 {
-            return None;
+            return self.inherited_nesting();
         }
+        let flag = FLAGS.into_iter().find(|flag| self.cpu_flag(flag) == Some(true))?;
         Some(format!(
             "VM {} has nested virtualisation, so its memory cannot be copied while it runs; migrate it while it is \
              stopped and use restart protection, or remove the flag {flag} with `pollux vm set {0} --cpu MODEL`",
@@ -52,18 +52,17 @@ impl VmSpec {
         ))
     }
 
-    /// A warning for a VM of an earlier release whose guest may have nested virtualisation.
+    /// The same for hardware version 0, which also gets nested virtualisation from the host's CPU, without asking.
     #[must_use]
-    pub fn nesting_warning(&self) -> Option<String> {
+    pub fn inherited_nesting(&self) -> Option<String> {
         let may_have = |flag| self.cpu_flag(flag).unwrap_or(self.passes_cpu_through());
         if self.hardware_version >= 1 || !FLAGS.into_iter().any(may_have) {
             return None;
         }
         Some(format!(
-            "its CPU allows nested virtualisation, and live migration or lockstep can corrupt VMs that run inside it; \
-             if it needs none, run `pollux vm set {} --cpu {},-vmx,-svm` and restart it",
-            self.name,
-            self.cpu_model()
+            "the CPU of VM {} allows nested virtualisation, so it can neither migrate live nor be in lockstep; if it \
+             needs none, run `pollux vm set {0} --cpu {},-vmx,-svm` and restart it",
+            self.name, self.cpu
         ))
     }
 
@@ -79,5 +78,13 @@ impl VmSpec {
         let assignments = switches().map(|switch| switch.split_once('=').unwrap_or((switch, "on")));
         let (_, value) = assignments.filter(|(name, _)| *name == flag).last()?;
         Some(matches!(value, "on" | "yes" | "true" | "y"))
+    }
+}
+
+impl ClusterState {
+    /// [`VmSpec::nesting_blocker`], as far as the log enforces it at the cluster's level.
+    pub(crate) fn nesting_refusal(&self, spec: &VmSpec) -> Option<String> {
+        let is_enforced = spec.hardware_version >= 1 || self.level >= INHERITED_NESTING_REFUSED_SINCE;
+        if is_enforced { spec.nesting_blocker() } else { None }
     }
 }

@@ -17,7 +17,7 @@ use tokio::{
 
 use crate::{
     QemuMachine, QemuProcessExit, QmpClient, QmpError, device_state_layout::MAGIC, ram_section::without_video,
-    smi_lock_workaround::without_stale_lock,
+    sata_sleep_workaround::with_sata_bus_masters, smi_lock_workaround::without_stale_lock,
 };
 
 /// Time for a save or a load. Milliseconds are usual; a disk write that is held back can make it longer.
@@ -133,7 +133,7 @@ impl QemuMachine {
             return Err(DeviceStateLoadError::NotState { name: name(), bytes: state.len() });
         }
 
-        let state = without_stale_lock(state);
+        let state = with_sata_bus_masters(without_stale_lock(state));
         let _guard = self.state_lock.lock().await;
         let (theirs, ours) = state_pipe().map_err(pipe_failed)?;
         let mut ours = pipe::Sender::from_owned_fd(ours).map_err(pipe_failed)?;
@@ -208,6 +208,13 @@ pub(crate) async fn migrate_to_pipe(qmp: &QmpClient, name: &str) -> Result<Bytes
             Err(DeviceStateSaveError::Timeout { name: name() })
         }
     }
+}
+
+/// The reasons why QEMU would refuse to save this machine, in its words. Empty if there are none.
+pub(crate) async fn save_blockers(qmp: &QmpClient) -> Result<Vec<String>, QmpError> {
+    let migration = qmp.execute("query-migrate", json!({}), STATE_TIMEOUT).await?;
+    let reasons = migration["blocked-reasons"].as_array().into_iter().flatten();
+    Ok(reasons.filter_map(|reason| Some(reason.as_str()?.to_owned())).collect())
 }
 
 /// Waits until QEMU has finished with its last save: until then it refuses to continue. No event reports this, so QEMU

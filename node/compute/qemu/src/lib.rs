@@ -38,6 +38,7 @@ mod qmp;
 mod ram_block_addresses;
 mod ram_section;
 mod rescue;
+mod sata_sleep_workaround;
 mod secure_boot;
 mod smi_lock_workaround;
 mod spawner;

@@ -63,6 +63,13 @@ pub enum QemuStartError {
     /// QEMU runs, but its control connection failed; it was killed.
     #[error("VM `{name}` was not started: cannot control QEMU")]
     Qmp { name: String, source: QmpError },
+    /// QEMU could never save the machine, so its guest could neither migrate nor outlive its daemon; it was killed.
+    #[error(
+        "VM `{name}` was not started: QEMU could neither migrate it nor keep it through a restart of the daemon ({}); \
+         remove that from its CPU setting with `pollux vm set {name} --cpu MODEL`",
+        .reasons.join("; ")
+    )]
+    Unsavable { name: String, reasons: Vec<String> },
     /// Its sockets could not be used; it was killed.
     #[error("VM `{name}` was not started: its sockets cannot be watched")]
     Sockets { name: String, source: std::io::Error },
@@ -224,6 +231,12 @@ impl QemuMachine {
             }
             Err(source) => return Err(QemuStartError::Qmp { name, source }),
         };
+
+        match crate::device_state::save_blockers(&qmp).await {
+            Ok(reasons) if reasons.is_empty() => {}
+            Ok(reasons) => return Err(QemuStartError::Unsavable { name, reasons }),
+            Err(source) => return Err(QemuStartError::Qmp { name, source }),
+        }
 
         let mut video = None;
         if has_screen {

@@ -9,5 +9,6 @@ mod migration;
 mod process;
 mod restore_after_reboot;
 mod save_during_driver_init;
+mod sleeping_sata;
 mod unexpected_stops;
 mod video_memory_transfer;

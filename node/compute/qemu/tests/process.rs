@@ -236,6 +236,23 @@ async fn failed_start_gives_reason_and_leaks_nothing() {
     assert_eq!(children(), Vec::<i32>::new(), "no process is left");
 }
 
+/// Only KVM has CPU flags that block a save, such as `invtsc`. Here a device without migration support stands for them.
+#[tokio::test]
+async fn machine_that_qemu_cannot_save_is_not_started() {
+    let fixture = QemuFixture::new();
+    let memory = memory();
+    let binary = fixture.path("qemu-with-nvme");
+    std::fs::write(&binary, format!("#!/bin/sh\nexec {} \"$@\" -device nvme,serial=1,addr=0x1e\n", qemu().display()))
+        .unwrap();
+    std::fs::set_permissions(&binary, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+
+    let launch = MachineConfig { binary, identity: None, ..fixture.config(&memory, Sector, Fresh) };
+    let started = QemuMachine::start(&fixture.spawner, launch).await;
+
+    let Err(QemuStartError::Unsavable { reasons, .. }) = started else { panic!("{started:?}") };
+    assert!(reasons.concat().contains("nvme"), "{reasons:?}");
+}
+
 /// A program other than QEMU starts, and exits without writing to the control socket.
 #[tokio::test]
 async fn non_qemu_binary_fails_to_start() {

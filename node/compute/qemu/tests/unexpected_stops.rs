@@ -8,16 +8,11 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    task::{Context, Poll},
 };
 
 use crate::guest::*;
-use pollux_disk::{
-    BlockBackend, DiskError, DiskOp, DiskOpCompletion, DiskOpOutput, DiskOpTag, ReadSegment,
-    nbd::{NbdServeOptions, serve},
-};
+use pollux_disk::nbd::{NbdServeOptions, serve};
 use pollux_qemu::{DiskNbdSocket, MachineConfig, QemuMachine, QemuMachineEvent, QemuMachineStatus};
-use rustix::io::Errno;
 use serde_json::json;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -63,44 +58,6 @@ const READS: [u8; 46] = [
     0xf8, 0x03, 0xb0, 0x72, 0x73, 0x02, 0xb0, 0x65, 0xee, 0xeb, 0xeb, 0x10, 0x00, 0x01, 0x00, 0x00, 0x80, 0x00, 0x00,
     0x08, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00,
 ];
-/// Offset on the disk that the program reads, in bytes. QEMU and the firmware read others.
-const READ_AT: u64 = 8 * 512;
-
-/// A disk of zeros, of which a part cannot be read as long as `refuses` says so.
-struct FlakyDisk {
-    refuses: Arc<AtomicBool>,
-    done: Vec<DiskOpCompletion>,
-}
-
-impl BlockBackend for FlakyDisk {
-    fn size(&self) -> u64 {
-        1 << 20
-    }
-
-    fn fast_zeroes(&self) -> bool {
-        false
-    }
-
-    fn submit(&mut self, tag: DiskOpTag, operation: DiskOp) {
-        let result = match operation {
-            DiskOp::Read { offset: offset @ READ_AT, bytes } if self.refuses.load(Ordering::Relaxed) => {
-                Err(DiskError::Io { action: "reading", offset, bytes: bytes.into(), source: Errno::IO })
-            }
-            DiskOp::Read { bytes, .. } => Ok(DiskOpOutput::Read(vec![ReadSegment::Zeroes(bytes)])),
-            DiskOp::Write { .. }
-            | DiskOp::WriteZeroes { .. }
-            | DiskOp::Trim { .. }
-            | DiskOp::Flush
-            | DiskOp::BlockStatus { .. } => Ok(DiskOpOutput::Done),
-        };
-        self.done.push(DiskOpCompletion { tag, result });
-    }
-
-    fn poll(&mut self, _: &mut Context<'_>, done: &mut Vec<DiskOpCompletion>) -> Poll<()> {
-        done.append(&mut self.done);
-        if done.is_empty() { Poll::Pending } else { Poll::Ready(()) }
-    }
-}
 
 /// QEMU reports at most one failed request per second; further ones show only as stops.
 #[tokio::test]

@@ -13,7 +13,7 @@ use pollux_state::{
     ApplyOutcome, ClusterState, Command, VolumeCommand,
     annotations::Annotations,
     command::VolumeRollback,
-    feature_level::{SERIALS_SINCE, SNAPSHOTS_SINCE},
+    feature_level::{HARDWARE_VERSIONS_SINCE, SERIALS_SINCE, SNAPSHOTS_SINCE},
     hotplug_ports::HotplugPortAssignments,
     id::{NodeId, PoolId, ReplicaId, VmId, VolumeId},
     vm::{AttachedDisk, DesiredVmState, DiskRole, Nic, Vm, VmOwnershipPhase, VmSpec},
@@ -333,7 +333,9 @@ impl SnapshotService {
         let annotations = Annotations { managed_by: String::new(), ..vm.spec.annotations().clone() }.boxed();
         let name = name.to_owned();
         let ports = ports.map(Box::new);
-        VmSpec { name, disks, nics, ports, annotations, ..vm.spec.clone() }.assign_ports()
+        // A clone is a new VM, so it does not inherit nested virtualisation that its original never asked for.
+        let hardware_version = u8::from(self.cluster.applied().level >= HARDWARE_VERSIONS_SINCE);
+        VmSpec { name, disks, nics, ports, annotations, hardware_version, ..vm.spec.clone() }.assign_ports()
     }
 }
 

@@ -196,7 +196,7 @@ impl ApiViewBuilder<'_> {
             append: spec.append.clone(),
             machine: spec.machine.clone(),
             cpu: spec.cpu.clone(),
-            cpu_warning: spec.nesting_warning(),
+            cpu_warning: spec.inherited_nesting(),
             uuid: spec.uuid.map(|uuid| uuid.to_string()),
             limits: spec_conversions::limits_to_api(spec.limits()),
             rng: spec.rng,

@@ -292,7 +292,7 @@ impl<'a> ReplicaPlacer<'a> {
         let primary = if vm.protection == Protection::Lockstep { owner } else { None };
         scheduler.blockers(vm.into(), node).is_empty()
             && node.lost_uplink_of(&vm.spec).is_none()
-            && primary.is_none_or(|primary| live_blockers(self.state, &vm.spec, primary, node).is_empty())
+            && primary.is_none_or(|primary| live_blockers(self.state, vm, primary, node).is_empty())
     }
 }
 

@@ -1,6 +1,8 @@
 //! A guest whose written pages and whose output are known exactly, and how to start it.
 #![allow(unreachable_pub, reason = "shared by the test modules")]
 
+mod flaky_disk;
+
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -16,6 +18,7 @@ use pollux_qemu::{
 
 pub use QemuLaunchPurpose::{Fresh, Incoming, Trial};
 pub use TestGuestFileFormat::{Kernel, Sector};
+pub use flaky_disk::FlakyDisk;
 
 pub const MIB: u64 = 1 << 20;
 pub const MEMORY_BYTES: u64 = 32 * MIB;

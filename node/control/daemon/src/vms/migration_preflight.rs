@@ -108,7 +108,7 @@ impl MigrationPreflightChecker<'_> {
         if let Some(from) = owner {
             found.extend(source_blocker(from, health, state.level));
             // These are the differences between the two hosts that rule out a live migration.
-            let live = live_blockers(state, &vm.spec, from, to).into_iter();
+            let live = live_blockers(state, vm, from, to).into_iter();
             found.extend(live.map(|blocker| Blocker::new(blocker.kind.into(), blocker.message)));
         }
         // Asking a target that is down or failed would only add a timeout and a second blocker for the same cause.
@@ -149,9 +149,6 @@ impl MigrationPreflightChecker<'_> {
             no_forecast: None,
             disks: plan.disks,
         };
-        if vm.phase.owner().is_some() {
-            view.notes.extend(vm.spec.nesting_warning().map(|what| Blocker::new("cpu", what)));
-        }
         // This is only a warning: the migration works, but the pair has to end for it.
         if fits && vm.has_synced_secondary() && !self.state.can_migrate_protected(vm, to.id) {
             let what = "it leaves lockstep for this migration, and is unprotected until it has a new secondary";

@@ -27,8 +27,6 @@ const SERIAL_MAX: usize = 20;
 const UNKNOWN_SETTINGS_MAX: usize = 200;
 const LINUX_ON_SATA: &str = "Linux cloud kernels have no drivers for SATA and e1000e; if the guest has virtio drivers, \
     as most Linux guests do, add --virtio";
-const WINDOWS_ON_SATA: &str = "before you migrate it or use lockstep, run `powercfg /change disk-timeout-ac 0` in \
-    Windows: QEMU cannot move a SATA controller whose disks sleep";
 
 pub(super) struct Translated {
     pub(super) vm: CreateVm,
@@ -175,8 +173,8 @@ fn device_warnings(vm: &CreateVm, flags: &ImportVmArgs, has_sata_disks: bool) ->
     for mtu in vm.nics.iter().filter(|nic| nic.model == Some(NicModel::E1000e)).filter_map(|nic| nic.mtu) {
         warnings.push(format!("an e1000e NIC cannot tell the guest its MTU; set {mtu} in the guest"));
     }
-    if has_sata_disks {
-        warnings.push(if vm.windows { WINDOWS_ON_SATA } else { LINUX_ON_SATA }.to_owned());
+    if has_sata_disks && !vm.windows {
+        warnings.push(LINUX_ON_SATA.to_owned());
     }
     warnings
 }
