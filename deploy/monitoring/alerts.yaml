@@ -94,7 +94,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Replicas of volume {{ $labels.volume }} differ: a disk returned wrong data"
-          todo: "pollux cluster status; read docs/storage.md, \"Comparing replicas\", before `volume verify --repair`"
+          todo: "pollux cluster status names the volume, and the command that repairs it"
       - alert: PolluxPoolNearlyFull
         expr: pollux_pool_free_bytes / pollux_pool_size_bytes < 0.1
         for: 5m

@@ -37,6 +37,7 @@ mod notifications;
 mod outage_event_dedup;
 mod ownership;
 mod pair_member_replacement;
+mod pool_adoption;
 mod pools;
 pub(crate) mod quorum_recovery;
 mod quotas;
@@ -53,6 +54,7 @@ mod shared_replicas;
 mod shutdown;
 mod shutdown_reasons;
 mod sign_in;
+mod space_reservations;
 mod storage_migrations;
 mod takeover_disk_rewinds;
 mod vms;
@@ -180,6 +182,9 @@ pub struct ClusterState {
     /// Deleted VMs and volumes that can still be undeleted.
     #[serde(default, skip_serializing_if = "RecycleBin::is_empty")]
     pub recycle_bin: RecycleBin,
+    /// The space that is set aside for volumes that are being filled.
+    #[serde(default, skip_serializing_if = "Table::is_empty")]
+    pub space_reservations: Table<VolumeId, crate::space_reservations::SpaceReservation>,
     /// Cloud images, ISOs and templates.
     #[serde(default, skip_serializing_if = "Images::is_empty")]
     pub images: Images,
@@ -667,6 +672,8 @@ impl LogEntryApplier<'_> {
             VolumeCommand::SetReplicaCount { volume, pools, version } => {
                 self.set_replica_count(*volume, pools, *version)
             }
+            VolumeCommand::WantReplicas { volume, count } => self.want_replicas(*volume, *count),
+            VolumeCommand::ReserveSpace { volume, bytes } => self.reserve_space(*volume, *bytes),
             VolumeCommand::ReportMismatch { volume, generation, version, replicas } => {
                 self.record_mismatch(*volume, *generation, *version, replicas)
             }

@@ -14,7 +14,7 @@ use alloc::{format, string::String};
 
 use crate::{
     AccessCommand, ApplySafetyChecks, BackupCommand, ChaosCommand, ClusterState, Command, ImageCommand, NotifyCommand,
-    Refusal, VolumeCommand,
+    RecycleBinCommand, Refusal, VolumeCommand,
     apply::{EventSubject, LogEntryApplier},
     chaos::FaultKind,
     id::{Incarnation, NodeId},
@@ -166,6 +166,16 @@ pub const VM_CLONES_SINCE: u32 = 8;
 pub const BOOTED_VOLUMES_SINCE: u32 = 8;
 /// The cluster can have a default pool.
 pub const DEFAULT_POOL_SINCE: u32 = 8;
+/// A new volume records the replicas that it cannot have yet, and upgraded clusters rebuild replicas.
+pub const WANTED_REPLICAS_SINCE: u32 = 9;
+/// A repair follows the majority, and replicas that may differ are neither copied nor trusted.
+pub const MAJORITY_REPAIR_SINCE: u32 = 9;
+/// A pool that is short of space drops only its own replicas of deleted volumes, and events name purged VMs.
+pub const PARTIAL_PURGES_SINCE: u32 = 9;
+/// Imports, clones and restores reserve their space.
+pub const SPACE_RESERVATIONS_SINCE: u32 = 9;
+/// A pool in memory is added only on request.
+pub const UNSAFE_POOLS_SINCE: u32 = 9;
 /// The old replica of a finished storage migration leaves the in-sync set without an event.
 pub const QUIET_MIGRATIONS_SINCE: u32 = 8;
 /// An undeleted VM remembers its last backup.
@@ -187,6 +197,7 @@ impl Command {
             Self::Backup(command) => backup_command_level(command),
             Self::Notify(command) => notify_command_level(command),
             Self::Chaos(command) => chaos_command_level(command),
+            Self::RecycleBin(RecycleBinCommand::DropDeletedReplicas { .. }) => PARTIAL_PURGES_SINCE,
             Self::RecycleBin(_) => BACKUPS_SINCE,
             // An option that is newer than its command raises the level only if it is used. Older daemons would skip
             // it.
@@ -392,6 +403,8 @@ pub(crate) fn spec_change_level(change: &VmSpecChange) -> u32 {
 /// The cluster level from which every daemon understands this command; 0 if all versions do.
 fn volume_command_level(command: &VolumeCommand) -> u32 {
     match command {
+        VolumeCommand::WantReplicas { .. } => WANTED_REPLICAS_SINCE,
+        VolumeCommand::ReserveSpace { .. } => SPACE_RESERVATIONS_SINCE,
         VolumeCommand::AnnotateVolume { .. } => TAGS_SINCE,
         VolumeCommand::SetSerial { .. } => SERIALS_SINCE,
         // Two purposes of a hold are newer than the command itself, so their arms come before its general one.
@@ -507,6 +520,12 @@ impl ClusterState {
         if needed > cluster { Err(Refusal::LevelTooLow { needed, cluster }) } else { Ok(()) }
     }
 
+    /// True if this node's daemon understands `level`, even if others do not yet.
+    #[must_use]
+    pub fn has_level(&self, node: NodeId, level: u32) -> bool {
+        self.nodes.get(&node).is_some_and(|node| node.capabilities.level() >= level)
+    }
+
     /// The nodes that keep the cluster from the next level, each with its own level.
     pub fn outdated_nodes(&self) -> impl Iterator<Item = (NodeId, u32)> {
         // A node whose daemon has never started has reported no level, and does not hold the cluster back.
@@ -541,6 +560,7 @@ impl LogEntryApplier<'_> {
             self.state.level = common;
             let text = format!("all nodes support level {common}; older versions of pollux can no longer participate");
             self.record_event(EventSubject::default(), text);
+            self.enable_rebuilds_by_default();
         }
     }
 }

@@ -71,6 +71,7 @@ pub mod shared_pool;
 pub mod shutdown;
 pub mod single_sign_on;
 pub mod smbios_uuid;
+pub mod space_reservations;
 pub mod text_sanitizing;
 pub mod unprotected_time;
 pub mod validation;

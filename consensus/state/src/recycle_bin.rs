@@ -10,7 +10,7 @@ use crate::{
     UnixMs,
     collections::{Indexed, IndexedTable, Table},
     id::{PoolId, ReplicaId, VmId, VolumeId},
-    vm::Vm,
+    vm::{DiskRole, Vm},
     volume::Volume,
 };
 
@@ -49,6 +49,13 @@ impl Indexed for Deleted<Volume> {
             terms.push(DeletedVolumeTerm::Pool(replica.pool));
         }
         terms
+    }
+}
+
+impl Vm {
+    /// The volumes without which it cannot be undeleted: all but its ISOs.
+    pub fn needed_volumes(&self) -> impl Iterator<Item = VolumeId> {
+        self.spec.disks.iter().filter(|disk| !matches!(disk.role, DiskRole::Iso(_))).map(|disk| disk.volume)
     }
 }
 

@@ -23,7 +23,8 @@ pub struct ClusterSettings {
 /// When lost replicas are rebuilt.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RebuildPolicy {
-    /// Never. The cluster is older than this setting, and an upgrade must not start copying terabytes.
+    /// Never. The cluster is older than this setting, and has not reached
+    /// [`crate::feature_level::WANTED_REPLICAS_SINCE`].
     #[default]
     Unset,
     /// Never, by a user's choice.

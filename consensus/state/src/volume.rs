@@ -110,7 +110,7 @@ pub struct Volume {
     /// Replicas that it should have in addition to these, such as those of removed nodes.
     #[serde(rename = "missing_replicas", default, skip_serializing_if = "is_zero")]
     pub missing_replica_count: u8,
-    /// Replicas that a comparison found not to be all equal. Only an operator can know which is right.
+    /// Replicas that a comparison found not to be all equal, or of which one was adopted and may be outdated.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub mismatched: BTreeSet<ReplicaId>,
     /// Present while its data is arriving from a backup.
@@ -529,13 +529,17 @@ impl ClusterState {
         }
     }
 
-    /// The reason why a volume cannot be written yet; `None`: all replicas of its set are created, or there is no such
-    /// volume.
+    /// The reason why a volume cannot be written yet; `None`: it can, or there is no such volume.
     #[must_use]
     pub fn not_ready_reason(&self, volume: VolumeId) -> Option<String> {
         let volume = self.volumes.get(&volume)?;
-        let (_, replica) = volume.pending_replicas().next()?;
         let name = &volume.name;
+        if volume.restore.as_ref().is_some_and(|restore| restore.is_halted) {
+            return Some(format!(
+                "the restore of its volume {name} was halted when the cluster was recovered; restore the backup again"
+            ));
+        }
+        let (_, replica) = volume.pending_replicas().next()?;
         let location = self.pool_location(replica.pool);
         Some(match &replica.failure {
             Some(reason) => alloc::format!(

@@ -29,6 +29,10 @@ pub struct VolumeRestore {
     pub restore_test: Option<BackupTaskId>,
     /// The reason why the restore makes no progress.
     pub failure: Option<String>,
+    /// True once a quorum recovery has made `missing` unreliable: it may list units to which the guest has written.
+    /// Nothing is restored any more, and no VM starts with the volume.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub is_halted: bool,
 }
 
 /// A bitmap whose units grow with the volume, so that its size is bounded.

@@ -106,7 +106,8 @@ impl TestCluster {
     pub fn add_pool(&self, node: &str, name: &str) {
         let path = self.pool_dir_at(&format!("{node}:{name}"));
         fs::create_dir(&path).expect("a directory can be made");
-        let _: serde_json::Value = self.pollux(node, &["pool", "add", name, &path.to_string_lossy()]).json();
+        let _: serde_json::Value =
+            self.pollux(node, &["pool", "add", name, &path.to_string_lossy(), "--allow-unsafe-storage"]).json();
     }
 
     /// Gives every node a pool.

@@ -1,4 +1,4 @@
-//! A host dies or is reinstalled with its disks intact. Another node adopts its pool and all replicas in it.
+//! A host dies or is reinstalled with its disks intact. Another node adopts its pool, whose replicas may be outdated.
 
 use pollux_system_tests::{ADDRESS, SETTLE, TestCluster, exit, wait_for};
 use serde_json::Value;
@@ -19,7 +19,7 @@ fn another_host_adopts_a_pool() {
     cluster.kill("n2");
     guest.shell("printf later | dd of=/dev/vda bs=512 conv=notrunc,fsync 2>&1");
     wait_for("n3 to have the pool", SETTLE, || cluster.pollux("n3", &take).try_json::<Value>().map(drop));
-    wait_for("the replica in it to catch up", SETTLE, || {
+    wait_for("the replica in it to be rebuilt", SETTLE, || {
         let volume: Value = cluster.run("n1", "volume show data").try_json()?;
         let there = |replica: &Value| replica["place"] == "n3:disks" && replica["in_sync"] == true;
         let replicas = volume["replicas"].as_array();

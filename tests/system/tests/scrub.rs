@@ -42,7 +42,7 @@ fn long_scrub_reports_corruption_without_repairing() {
     // Only an operator can order the repair.
     let still: VolumeVerifyOutput = cluster.run("n3", "volume verify data").code(exit::DIFFERS).value();
     assert_eq!(still.result, "different");
-    let _: VolumeVerifyOutput = cluster.run("n3", "volume verify data --repair").code(exit::OK).value();
+    let _: VolumeVerifyOutput = cluster.run("n3", "volume verify data --repair --from n1:fast").code(exit::OK).value();
     let equal = wait_scrub(&cluster, "a scrub to find them equal again", |compared| compared.whole);
     assert!(equal.differs.is_empty(), "{equal:?}");
 }

@@ -173,7 +173,7 @@ fn clone_of_several_disks_stops_before_the_pool_is_full() {
 
     let refused = cluster.run("n1", "vm clone web twin --pool n1:small");
 
-    refused.assert_refused(exit::FAILED, &["does not fit into the clone's pools"]);
+    refused.assert_refused(exit::FAILED, &["does not fit into pool"]);
     assert_eq!(names(&cluster, "volume"), ["one", "two"]);
     drop(cluster);
     pool.wait_detached();

@@ -26,7 +26,7 @@ fn corrupt_and_repair(cluster: &TestCluster, by: &str) {
         assert_eq!((corrupt, replica.differs_bytes > 0), (replica.place == "n2:fast", corrupt), "{found:?}");
     }
 
-    let repaired = verify(cluster, &["--repair"], exit::OK);
+    let repaired = verify(cluster, &["--repair", "--from", "n1:fast"], exit::OK);
     let bytes: u64 = repaired.replicas.iter().map(|replica| replica.repaired_bytes).sum();
     assert!(repaired.result == "equal" && bytes > 0, "{repaired:?}");
     let equal = verify(cluster, &[], exit::OK);

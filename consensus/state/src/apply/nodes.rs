@@ -160,8 +160,8 @@ impl LogEntryApplier<'_> {
         self.record_daemon_return(id);
         self.raise_level();
 
-        // Only a new cluster rebuilds by default: an upgrade does not turn that on. The cluster is new if this is the
-        // first start of the only node that it ever had.
+        // At levels 7 and 8, only a new cluster rebuilds by default. The cluster is new if this is the first start of
+        // the only node that it ever had.
         let is_new_cluster = is_first_start && self.state.last_node_id == NodeId::default().next();
         if is_new_cluster && self.state.level >= HEALING_SINCE {
             self.state.settings.rebuild = RebuildPolicy::After(REBUILD_AFTER_MS_DEFAULT);

@@ -1,4 +1,4 @@
-//! Adds, adopts and removes pools, and drops the replicas and holds of a removed node.
+//! Adds and removes pools, and drops the replicas and holds of a removed node.
 
 use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 
@@ -39,37 +39,6 @@ impl LogEntryApplier<'_> {
         self.state.pools.insert(id, Pool::local(id, node, name, path, since));
         let text = format!("pool {} was added: {path}", self.state.pool_location(id));
         self.record_event(EventSubject::node(node), text);
-        Ok(ApplyOutcome::PoolAdded(id))
-    }
-
-    /// The pool's storage is now attached to the proposer, so the pool becomes that node's, with all its replicas. The
-    /// leader has checked that the pool's previous node is unreachable.
-    pub(super) fn adopt_pool(&mut self, id: PoolId, path: &str) -> ApplyResult {
-        let by = self.proposal.proposer;
-        let pool = self.pool(id)?;
-        let name = pool.name.clone();
-        let was = self.state.pool_location(id);
-        check_path("path", path, POOL_PATH_MAX)?;
-        // A witness stores no volumes.
-        self.host(by)?;
-        if pool.is_shared() {
-            return Err(Refusal::invalid("pool", format!("{was} is shared, and belongs to no node")));
-        }
-        if pool.is_on(by) {
-            return Err(Refusal::invalid("pool", format!("{was} belongs to this node already")));
-        }
-        // The pools of one node must differ in name and path.
-        if let Some(same) = self.state.conflicting_pool(by, &name, path) {
-            let why = format!("it conflicts with {}; remove that pool first", self.state.pool_location(same.id));
-            return Err(Refusal::invalid("pool", why));
-        }
-
-        if let Some(pool) = self.state.pools.get_mut(&id) {
-            pool.node = Some(by);
-            pool.path = path.into();
-        }
-        let text = format!("pool {was} is now {}: its storage is attached to that host", self.state.pool_location(id));
-        self.record_event(EventSubject::node(by), text);
         Ok(ApplyOutcome::PoolAdded(id))
     }
 

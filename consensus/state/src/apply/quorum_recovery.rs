@@ -68,6 +68,7 @@ impl ClusterState {
         // It refers to positions in the old log.
         state.recorded_availability = OutageEventDedup::default();
 
+        state.halt_restores();
         state.record_recovery(position, recovery, &operator);
         Ok(state)
     }
@@ -131,7 +132,18 @@ impl ClusterState {
         self.access.sessions = Default::default();
     }
 
-    /// Records the recovery as an event, and warns of the volumes that were being restored (rule 33).
+    /// The lost nodes may have recorded units as restored, and the guest may have written to them since (rule 33).
+    fn halt_restores(&mut self) {
+        let restoring: Vec<VolumeId> = self.restoring_volumes().map(|(volume, _)| volume.id).collect();
+        for id in restoring {
+            if let Some(restore) = self.volumes.get_mut(&id).and_then(|volume| volume.restore.as_mut()) {
+                restore.is_halted = true;
+                restore.failure = Some("the cluster was recovered, and has lost track of the guest's writes".into());
+            }
+        }
+    }
+
+    /// Records the recovery as an event, and names the volumes that were being restored.
     fn record_recovery(&mut self, position: LogEntryPosition, recovery: &QuorumRecovery, operator: &str) {
         let founder = self.name_of(recovery.founder).unwrap_or_default();
         let text = format!("{operator} recovered the survivors as a new cluster, from the state of {founder}");
@@ -155,7 +167,7 @@ impl ClusterState {
         };
         applier.record_event(EventSubject::node(recovery.founder), text);
         for (id, name) in restoring {
-            let text = format!("volume {name} was being restored, and may lose writes of its guest; restore it again");
+            let text = format!("the restore of volume {name} was halted; restore its backup again");
             applier.record_event(EventSubject::volume(id), text);
         }
     }

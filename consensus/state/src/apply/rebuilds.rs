@@ -5,13 +5,24 @@ use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 use super::{ApplyResult, EventSubject, LogEntryApplier, volume_snapshots::check_not_snapshot};
 use crate::{
     command::{ApplyOutcome, Refusal},
-    feature_level::HEALING_SINCE,
+    feature_level::{HEALING_SINCE, MAJORITY_REPAIR_SINCE, WANTED_REPLICAS_SINCE},
     id::{Generation, OpId, PoolId, ReplicaId, VolumeId},
     limits::{INITIAL_REPLICAS_MAX, REBUILDS_MAX, REPLICAS_MAX},
     operation::{OperationKind, OperationResult, Rebuild},
-    text_sanitizing::sanitize,
+    settings::{REBUILD_AFTER_MS_DEFAULT, RebuildPolicy},
+    text_sanitizing::{duration, sanitize},
     volume::Volume,
 };
+
+/// Refuses to copy replicas that differ (rule 29). The copy could come from the wrong one, and would then outvote the
+/// right one in a repair.
+fn check_replicas_agree(volume: &Volume) -> Result<(), Refusal> {
+    if volume.has_mismatch() {
+        let why = format!("its replicas are known to differ; run `pollux volume verify {}` first", volume.name);
+        return Err(Refusal::wrong_volume_state(volume, why));
+    }
+    Ok(())
+}
 
 impl LogEntryApplier<'_> {
     /// Adds a replica that replaces `from`, or a missing one. The new replica starts outside the in-sync set, and the
@@ -70,10 +81,7 @@ impl LogEntryApplier<'_> {
                 format!("operation {op} is already rebuilding one of its replicas"),
             ));
         }
-        // The copy could come from the wrong one (rule 29).
-        if volume.has_mismatch() {
-            return Err(Refusal::wrong_volume_state(volume, "its replicas are known to differ"));
-        }
+        check_replicas_agree(volume)?;
 
         match from {
             None if volume.missing_replica_count == 0 => {
@@ -199,11 +207,45 @@ impl LogEntryApplier<'_> {
         Err(Refusal::wrong_volume_state(volume, why))
     }
 
+    /// Checks that a user may give the volume a further replica, in `pool`.
+    pub(super) fn check_additional_replica(&self, volume: &Volume, pool: PoolId) -> Result<(), Refusal> {
+        self.check_new_replica(volume, pool)?;
+        if self.state.level >= MAJORITY_REPAIR_SINCE { check_replicas_agree(volume) } else { Ok(()) }
+    }
+
+    /// Records replicas as missing until the volume should have `count`.
+    pub(super) fn want_replicas(&mut self, id: VolumeId, count: u8) -> ApplyResult {
+        let volume = self.volume(id)?;
+        check_not_snapshot(volume)?;
+        let count = usize::from(count);
+        if !(1..=INITIAL_REPLICAS_MAX).contains(&count) {
+            return Err(Refusal::invalid("replicas", format!("{count}; give 1 to {INITIAL_REPLICAS_MAX}")));
+        }
+        if count > self.state.wanted_replicas(volume) {
+            let text = format!("volume {} is to have {count} replicas as soon as pools are available", volume.name);
+            self.record_missing_replicas(id, count);
+            self.record_event(EventSubject::volume(id), text);
+        }
+        Ok(ApplyOutcome::Done)
+    }
+
+    /// Turns rebuilds on in a cluster that is older than that setting, unless a user has decided since.
+    pub(crate) fn enable_rebuilds_by_default(&mut self) {
+        if self.state.level < WANTED_REPLICAS_SINCE || self.state.settings.rebuild != RebuildPolicy::Unset {
+            return;
+        }
+        self.state.settings.rebuild = RebuildPolicy::After(REBUILD_AFTER_MS_DEFAULT);
+        if !self.state.volumes.is_empty() {
+            let text = format!("lost replicas are now rebuilt after {}", duration(REBUILD_AFTER_MS_DEFAULT));
+            self.record_event(EventSubject::default(), text);
+        }
+    }
+
     /// Adds a replica in each of `pools`. The volume then has all that it should have.
     pub(super) fn set_replica_count(&mut self, id: VolumeId, pools: &BTreeSet<PoolId>, version: u64) -> ApplyResult {
         let volume = self.volume_at_version(id, version)?;
         for pool in pools {
-            self.check_new_replica(volume, *pool)?;
+            self.check_additional_replica(volume, *pool)?;
         }
         let count = self.state.replica_count(volume) + pools.len();
         if !pools.is_empty() && count > INITIAL_REPLICAS_MAX {

@@ -5,12 +5,12 @@ use alloc::{collections::BTreeSet, format, string::ToString, vec::Vec};
 use super::{ApplyResult, EventSubject, LogEntryApplier, lookup::VmTerm};
 use crate::{
     command::{ApplyOutcome, RecycleBinCommand, Refusal},
-    feature_level::UNDELETED_BACKUPS_SINCE,
+    feature_level::{PARTIAL_PURGES_SINCE, UNDELETED_BACKUPS_SINCE},
     id::{Generation, MacAddr, NodeId, PoolId, VmId, VolumeId},
     limits::{VMS_MAX, VOLUMES_MAX},
     recycle_bin::Deleted,
     validation::check_name,
-    vm::{DiskRole, HotpluggableDevice, Vm, VmSpec},
+    vm::{HotpluggableDevice, Vm, VmSpec},
     volume::Volume,
 };
 
@@ -28,6 +28,9 @@ impl LogEntryApplier<'_> {
                     self.state.recycle_bin.vms.remove(vm);
                 }
                 self.purge_volumes(volumes);
+            }
+            RecycleBinCommand::DropDeletedReplicas { pool, volumes } => {
+                self.drop_deleted_replicas(volumes.iter().copied().collect(), &[*pool].into())
             }
         }
         Ok(ApplyOutcome::Done)
@@ -123,26 +126,39 @@ impl LogEntryApplier<'_> {
 
     /// Purges the deleted VMs that need one of these volumes, which are gone for good.
     pub(super) fn purge_vms_with(&mut self, gone: &BTreeSet<VolumeId>) {
-        // A VM can be undeleted without its ISOs.
-        let needs_one = |vm: &Vm| {
-            vm.spec.disks.iter().any(|disk| gone.contains(&disk.volume) && !matches!(disk.role, DiskRole::Iso(_)))
-        };
-        if !gone.is_empty() {
-            self.state.recycle_bin.vms.retain(|_, deleted| !needs_one(&deleted.object));
+        if gone.is_empty() {
+            return;
+        }
+        let deleted = self.state.recycle_bin.vms.values().map(|deleted| &deleted.object);
+        let vms: Vec<VmId> =
+            deleted.filter(|vm| vm.needed_volumes().any(|volume| gone.contains(&volume))).map(|vm| vm.id).collect();
+        for id in vms {
+            if let Some(deleted) = self.state.recycle_bin.vms.remove(&id)
+                && self.state.level >= PARTIAL_PURGES_SINCE
+            {
+                let text = format!("deleted VM {} was purged with one of its disks", deleted.object.spec.name);
+                self.record_event(EventSubject::vm(id), text);
+            }
         }
     }
 
     /// Drops the deleted replicas in pools that are removed. A volume that has no others is purged.
     pub(super) fn empty_recycle_bin_of(&mut self, pools: &BTreeSet<PoolId>) {
-        let bin = &mut self.state.recycle_bin;
-        let affected: BTreeSet<VolumeId> =
-            pools.iter().flat_map(|pool| bin.volumes_in(*pool)).map(|deleted| deleted.object.id).collect();
+        let deleted = pools.iter().flat_map(|pool| self.state.recycle_bin.volumes_in(*pool));
+        self.drop_deleted_replicas(deleted.map(|deleted| deleted.object.id).collect(), pools);
+    }
 
+    /// Drops the replicas that these deleted volumes have in `pools`, and purges those that cannot do without them.
+    fn drop_deleted_replicas(&mut self, volumes: BTreeSet<VolumeId>, pools: &BTreeSet<PoolId>) {
+        let bin = &mut self.state.recycle_bin;
         let mut lost = Vec::new();
-        for id in affected {
+        for id in volumes {
             let Some(Deleted { object: volume, .. }) = bin.volumes.get_mut(&id) else { continue };
             let gone: BTreeSet<_> =
                 volume.replicas.keys().copied().filter(|id| volume.is_replica_in(*id, pools)).collect();
+            if gone.is_empty() {
+                continue;
+            }
             if volume.can_spare(|id| gone.contains(&id)) {
                 volume.remove_replicas(|id| gone.contains(&id));
                 // If the volume is undeleted, these replicas can be rebuilt.

@@ -57,7 +57,7 @@ impl LogEntryApplier<'_> {
     /// replica, if there is one.
     pub(super) fn add_replica(&mut self, id: VolumeId, pool: PoolId, version: u64) -> ApplyResult {
         let volume = self.volume_at_version(id, version)?;
-        self.check_new_replica(volume, pool)?;
+        self.check_additional_replica(volume, pool)?;
 
         let replica = self.new_replica(id, pool)?;
         let volume = self.volume_mut(id)?;

@@ -81,7 +81,7 @@ impl LogEntryApplier<'_> {
         check_name("disk", &restore.disk)?;
         check_size(size)?;
         // A restore that has not begun cannot have a failure either.
-        if !restore.missing.is_valid_for_size(size) || restore.failure.is_some() {
+        if !restore.missing.is_valid_for_size(size) || restore.failure.is_some() || restore.is_halted {
             return Err(Refusal::invalid("restore", "its bitmap does not fit the volume"));
         }
         if self.state.restoring_volumes().count() >= RESTORES_MAX {

@@ -18,9 +18,9 @@ use crate::{
     UnixMs,
     apply::lookup::VolumeTerm,
     command::{ApplyOutcome, Refusal, VolumeRollback},
-    feature_level::STABLE_REPLICAS_SINCE,
+    feature_level::{STABLE_REPLICAS_SINCE, WANTED_REPLICAS_SINCE},
     id::{Generation, PoolId, ReplicaId, VolumeId},
-    limits::{ClusterLimits, REPLICAS_MAX},
+    limits::{ClusterLimits, INITIAL_REPLICAS_MAX, REPLICAS_MAX},
     validation::check_name,
     volume::{Replica, Volume, VolumeSnapshot},
 };
@@ -157,7 +157,13 @@ impl LogEntryApplier<'_> {
         let sources = usable_sources(snapshot, chosen)?;
 
         let text = format!("volume {name} was created as a clone of {}", snapshot.name);
+        let original = snapshot.snapshot.as_ref().and_then(|snapshot| self.state.volumes.get(&snapshot.source_volume));
+        let wanted = original.map_or(0, |original| self.state.wanted_replicas(original).min(INITIAL_REPLICAS_MAX));
         let created = self.create_copy(id, &sources, name, None)?;
+        // Only the pools that have the snapshot, and are up, can clone it.
+        if self.state.level >= WANTED_REPLICAS_SINCE {
+            self.record_missing_replicas(created, wanted);
+        }
         self.record_event(EventSubject::volume(created), text);
         Ok(ApplyOutcome::VolumeCreated(created))
     }

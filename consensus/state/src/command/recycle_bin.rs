@@ -7,7 +7,7 @@ use strum::VariantNames;
 
 use crate::{
     id::MacAddr,
-    id::{Generation, NodeId, VmId, VolumeId},
+    id::{Generation, NodeId, PoolId, VmId, VolumeId},
 };
 
 /// A change of the recycle bin.
@@ -40,4 +40,6 @@ pub enum RecycleBinCommand {
     },
     /// Remove objects permanently, if they are in the recycle bin. A VM goes with any of its disks.
     Purge { vms: Vec<VmId>, volumes: Vec<VolumeId> },
+    /// Free the space that these deleted volumes take in `pool`. One that has no usable replica elsewhere is purged.
+    DropDeletedReplicas { pool: PoolId, volumes: Vec<VolumeId> },
 }

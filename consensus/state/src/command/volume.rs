@@ -241,6 +241,17 @@ pub enum VolumeCommand {
         /// The version of the set that the user saw.
         version: u64,
     },
+    /// The volume should have at least so many replicas. Self-healing adds those that it lacks.
+    WantReplicas {
+        volume: VolumeId,
+        count: u8,
+    },
+    /// Set space aside in the volume's pools until it has been filled: see [`crate::space_reservations`].
+    ReserveSpace {
+        volume: VolumeId,
+        /// The data that each replica will get.
+        bytes: u64,
+    },
     /// The writer reports the result of a scrub or a verification.
     ReportMismatch {
         volume: VolumeId,
@@ -292,6 +303,8 @@ impl VolumeCommand {
             | Self::BeginRebuild { .. }
             | Self::AbortRebuild { .. }
             | Self::SetReplicaCount { .. }
+            | Self::WantReplicas { .. }
+            | Self::ReserveSpace { .. }
             | Self::EndStorageMigration { .. } => None,
         }
     }

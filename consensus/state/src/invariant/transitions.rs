@@ -95,6 +95,7 @@ fn same_except_outcomes(before: &ClusterState, after: &ClusterState) -> bool {
         jobs,
         backups,
         recycle_bin,
+        space_reservations,
         images,
         shutdowns,
         last_follow_ups: _,
@@ -126,6 +127,7 @@ fn same_except_outcomes(before: &ClusterState, after: &ClusterState) -> bool {
         && *jobs == after.jobs
         && *backups == after.backups
         && *recycle_bin == after.recycle_bin
+        && *space_reservations == after.space_reservations
         && *images == after.images
         && *shutdowns == after.shutdowns
 }

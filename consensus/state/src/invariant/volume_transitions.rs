@@ -363,6 +363,8 @@ impl ClusterStateTransition<'_> {
             _ if self.is_surplus_of_rebuild(old, id) => true,
             // A snapshot's replica that was not created while writes were paused may show a later moment.
             (Command::Volume(VolumeCommand::FinishSnapshot { .. }), _) => self.is_late_copy(old, id),
+            // An adopted pool may be an older copy.
+            (Command::AdoptPool { pool, .. }, None) => old.is_replica_in(id, &[*pool].into()),
             // An operator gives up all replicas but one stale one.
             (Command::Volume(VolumeCommand::ForceStaleReplica { .. }), _) => {
                 self.forced_stale_replica(old).is_some_and(|accepted| accepted != id)

@@ -49,8 +49,15 @@ pub(super) fn job_settings(repository: RepositoryId) -> BackupJobSettings {
 pub(super) fn restore_volume(name: &str, repository: RepositoryId, pools: &[PoolId]) -> BackupCommand {
     let size = 8 << 20;
     let missing = MissingUnits::covering(8 << 20, core::iter::once(0..2 * RESTORE_CHUNK_BYTES));
-    let restore =
-        VolumeRestore { repository, backup: 5, disk: "data".into(), missing, restore_test: None, failure: None };
+    let restore = VolumeRestore {
+        repository,
+        backup: 5,
+        disk: "data".into(),
+        missing,
+        restore_test: None,
+        failure: None,
+        is_halted: false,
+    };
     BackupCommand::RestoreVolume { name: name.into(), size, pools: pools.into(), restore }
 }
 
@@ -357,4 +364,18 @@ fn cluster_with_a_node_of_level_7_records_nothing_that_it_would_not() {
     for command in [adopt(0, 2), cluster.rewind(), prune_now] {
         assert!(matches!(cluster.refuse(N1, command), Refusal::LevelTooLow { .. }));
     }
+}
+
+#[test]
+fn recovery_halts_a_restore_whose_progress_it_may_have_lost() {
+    let mut cluster = with_job();
+    cluster.accept(N1, restore_volume("copy", VAULT, &[P1]));
+    let volume = cluster.state.last_volume_id;
+    cluster.accept(N1, VolumeCommand::ReplicaMade { volume, replica: cluster.state.last_replica_id });
+    assert_eq!(cluster.state.not_ready_reason(volume), None);
+
+    let recovery = super::quorum_recovery::recovery(&[(N2, [2; 32])]);
+    let recovered = cluster.state.recover(LogEntryPosition { index: 1_000, term: 9 }, &recovery).unwrap();
+    assert!(recovered.volumes[&volume].restore.as_ref().is_some_and(|restore| restore.is_halted));
+    assert!(recovered.not_ready_reason(volume).is_some_and(|why| why.contains("restore the backup again")));
 }

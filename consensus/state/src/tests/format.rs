@@ -287,6 +287,9 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         adopt_image("data", P1),
         set_nfs_location(P1),
         Command::ReportGracePeriod { pool: P1, is_active: true },
+        VolumeCommand::WantReplicas { volume, count: 2 }.into(),
+        VolumeCommand::ReserveSpace { volume, bytes: 1 << 30 }.into(),
+        RecycleBinCommand::DropDeletedReplicas { pool: P1, volumes: vec![DATA] }.into(),
     ];
     let number = |(at, command): (usize, Command)| Proposal {
         user: None,
@@ -910,6 +913,7 @@ fn add_largest_backups(state: &mut ClusterState) {
     state.backups.last_task = max;
     let missing = MissingUnits::covering(1 << 40, core::iter::once(0..1 << 40));
     let restore = VolumeRestore {
+        is_halted: true,
         repository,
         backup: max,
         disk: name(),

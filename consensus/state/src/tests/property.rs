@@ -263,6 +263,8 @@ impl StateMachineProptestDriver {
                 VolumeCommand::BeginRebuild { volume, from, pool, version }.into()
             }
             3 => VolumeCommand::AbortRebuild { op, reason: "no answer".into() }.into(),
+            4 if action.variant % 5 == 0 => VolumeCommand::WantReplicas { volume, count: action.variant % 4 }.into(),
+            4 if action.variant % 5 == 1 => VolumeCommand::ReserveSpace { volume, bytes: 1 << 20 }.into(),
             4 => {
                 VolumeCommand::SetReplicaCount { volume, pools: (!odd).then_some(pool).into_iter().collect(), version }
                     .into()

@@ -5,7 +5,7 @@ use crate::QuorumRecovery;
 
 const AFTER: LogEntryPosition = LogEntryPosition { index: 1_000, term: 9 };
 
-fn recovery(keys: &[(NodeId, [u8; 32])]) -> QuorumRecovery {
+pub(super) fn recovery(keys: &[(NodeId, [u8; 32])]) -> QuorumRecovery {
     QuorumRecovery {
         cluster: ClusterId([9; 16]),
         founder: N2,

@@ -121,14 +121,23 @@ fn another_node_maintains_an_idle_volume_whose_holder_is_down() {
 }
 
 #[test]
-fn only_new_clusters_rebuild_by_default() {
+fn new_and_upgraded_clusters_rebuild_unless_a_user_has_said_no() {
     let mut new = ClusterStateFixture::bootstrapped();
     new.accept(N1, start_upgraded(N1, Incarnation(0)));
     assert_eq!(new.state.settings.rebuild_after_ms(), Some(REBUILD_AFTER_MS_DEFAULT));
 
     let mut old = ClusterStateFixture::three_nodes();
-    old.restart_all_at(LEVEL);
+    old.restart_all_at(8);
     assert_eq!(old.state.settings.rebuild, RebuildPolicy::Unset);
+    old.restart_all_at(LEVEL);
+    assert_eq!(old.state.settings.rebuild_after_ms(), Some(REBUILD_AFTER_MS_DEFAULT));
+
+    let mut off = ClusterStateFixture::three_nodes();
+    off.restart_all_at(8);
+    off.accept(N1, Command::ChangeSettings { rebuild: Some(RebuildPolicy::Off), auto_balance: None });
+    off.restart_all_at(LEVEL);
+    assert_eq!(off.state.settings.rebuild, RebuildPolicy::Off);
+
     let set = |ms| Command::ChangeSettings { rebuild: Some(RebuildPolicy::After(ms)), auto_balance: None };
     old.refuse_with(N1, set(1_000), "1 s; give 10 s to 30 days, or `off`");
     old.accept(N1, set(90_000));
@@ -143,4 +152,19 @@ fn drain_with_replicas_ends_when_the_pools_are_empty() {
     assert_eq!(cluster.result(op), None);
     cluster.accept(N1, VolumeCommand::RemoveReplica { volume: DATA, replica: R2, version: 1 });
     assert_eq!(cluster.result(op), Some(&OperationResult::Drained));
+}
+
+#[test]
+fn wanted_replicas_only_rise_and_are_rebuilt() {
+    let mut cluster = ClusterStateFixture::with_data();
+    cluster.restart_all_at(LEVEL);
+    let want = |count| VolumeCommand::WantReplicas { volume: DATA, count };
+    cluster.refuse_with(N1, want(4), "give 1 to 3");
+    cluster.accept(N1, want(3));
+    cluster.accept(N1, want(1));
+    assert_eq!(cluster.state.wanted_replicas(cluster.data()), 3);
+
+    let version = cluster.data().set_version;
+    cluster.begin(N1, VolumeCommand::BeginRebuild { volume: DATA, from: None, pool: P3, version });
+    assert_eq!((cluster.data().replicas.len(), cluster.data().missing_replica_count), (3, 0));
 }

@@ -38,3 +38,17 @@ fn pools_are_removed_regardless() {
     cluster.accept(N1, Command::RemovePool { pool: P2 });
     assert!(cluster.state.recycle_bin.is_empty(), "the VM goes with its last replica");
 }
+
+#[test]
+fn pool_that_needs_space_drops_only_its_own_replica() {
+    let mut cluster = with_web_deleted();
+    let free = |pool| RecycleBinCommand::DropDeletedReplicas { pool, volumes: vec![DATA] };
+    cluster.accept(N1, free(P1));
+    cluster.accept(N1, free(P1));
+    assert_eq!([R1, R2].map(|replica| cluster.state.recycle_bin.has_replica(replica)), [false, true]);
+    assert_eq!(cluster.state.wanted_replicas(&cluster.state.recycle_bin.volumes[&DATA].object), 2);
+
+    cluster.accept(N2, free(P2));
+    assert!(cluster.state.recycle_bin.is_empty());
+    cluster.assert_event("deleted VM web was purged with one of its disks");
+}

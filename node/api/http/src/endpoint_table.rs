@@ -184,7 +184,7 @@ macro_rules! verbs {
                 Viewer Read GET "/v1/deleted" deleted() -> RecycleBinView, "The VMs and volumes that can be undeleted";
                 Admin Write POST "/v1/deleted/vms/{name}/undelete" undelete_vm(name): Undelete -> VmView, "Undelete a VM with its volumes";
                 Admin Write POST "/v1/deleted/volumes/{name}/undelete" undelete_volume(name): Undelete -> VolumeView, "Undelete a volume";
-                Admin Write DELETE "/v1/deleted/volumes/{name}" purge_volume(name) -> RecycleBinView, "Purge the deleted volumes of this name";
+                Admin Write DELETE "/v1/deleted/volumes/{name}" purge_volume(name) -> RecycleBinView, "Purge one deleted volume, by its name or its ID, with the deleted VM that needs it";
             }
 
             "CPU, memory, disk and network usage."

@@ -55,9 +55,21 @@ pub struct PoolView {
     /// True if it belongs to the cluster, so that every host can use its volumes.
     #[serde(default)]
     pub is_shared: bool,
+    /// True if it is in its host's memory, as on tmpfs.
+    #[serde(default)]
+    pub in_memory: bool,
+    /// True if it has too little space to keep the replica of a volume that is deleted now.
+    #[serde(default)]
+    pub purges_deleted: bool,
 }
 
 impl PoolView {
+    /// Those of `pools` that get replicas without being named: none in memory, unless there are no others.
+    pub fn eligible(pools: &[Self]) -> impl Iterator<Item = &Self> + Clone {
+        let has_others = pools.iter().any(|pool| !pool.in_memory);
+        pools.iter().filter(move |pool| !pool.in_memory || !has_others)
+    }
+
     /// How well it suits a new volume: its free space, discounted by what its volumes may still write. Free space alone
     /// would send all new volumes to one pool, because they start empty.
     #[must_use]
@@ -109,6 +121,9 @@ pub struct AddPool {
     /// Required for a pool on Ceph.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ceph: Option<CephLogin>,
+    /// Accept a directory in memory, as on tmpfs, whose data is lost when its host goes down.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_unsafe_storage: bool,
 }
 
 /// Request for another URL of a pool on NFS.

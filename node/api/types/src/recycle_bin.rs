@@ -12,6 +12,9 @@ pub struct RecycleBinView {
 /// A deleted VM or volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct DeletedView {
+    /// Its number, never reused. That of a volume can be given in place of its name.
+    #[serde(default)]
+    pub id: u64,
     /// Its name. Several may have the same.
     pub name: String,
     /// The time of its deletion.
@@ -20,6 +23,9 @@ pub struct DeletedView {
     pub expires: u64,
     /// The size of the volume, or of the VM's deleted volumes, in bytes.
     pub size_bytes: u64,
+    /// The deleted VMs that need this volume, and are purged with it.
+    #[serde(default)]
+    pub vms: Vec<String>,
 }
 
 /// Bring back the VM or volume of a name that was deleted last.

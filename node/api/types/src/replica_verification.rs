@@ -8,9 +8,26 @@ use crate::ApiError;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VerifyVolume {
-    /// Copy data that differs from the authority, and compare again.
+    /// Overwrite data that differs from that of most replicas, and compare again.
     #[serde(default)]
     pub repair: bool,
+    /// For a repair: the pool (`NODE:POOL`) of the replica that is right where there is no majority.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from: Option<String>,
+}
+
+impl VerifyVolume {
+    /// The advice for a volume whose replicas differ, of which so many are in sync.
+    #[must_use]
+    pub fn repair_hint(volume: &str, replicas: usize) -> String {
+        if replicas > 2 {
+            return format!("`pollux volume verify {volume} --repair` gives all replicas the data of the majority");
+        }
+        format!(
+            "two replicas have no majority; find the faulty disk in the hosts' kernel logs, and name the other: \
+             `pollux volume verify {volume} --repair --from NODE:POOL`"
+        )
+    }
 }
 
 /// Result of a comparison.
@@ -19,7 +36,7 @@ pub struct VerifyVolume {
 pub enum VerificationResult {
     /// All compared replicas are equal, possibly after a repair.
     Equal,
-    /// Some replicas differ from the authority.
+    /// Some replicas differ.
     Different,
     /// No difference was found, but some data could not be compared.
     Incomplete,
@@ -44,7 +61,7 @@ pub struct VerifiedReplica {
     pub id: u64,
     /// Its pool, as `NODE:POOL`.
     pub place: String,
-    /// True if it is the authority: the others are compared with it, and repaired from it.
+    /// True if it is the authority: without a majority, differences are shown relative to it.
     pub authority: bool,
     /// True if it was compared; other replicas were out of sync, at least for a time.
     pub compared: bool,

@@ -149,6 +149,21 @@ pub struct VolumeView {
     pub image: Option<String>,
 }
 
+impl VolumeView {
+    /// The reason why its deletion could not be undone now, if there is one.
+    #[must_use]
+    pub fn undelete_obstacle(&self, pools: &[crate::PoolView]) -> Option<String> {
+        if self.restore.is_some() || self.incomplete {
+            return Some(format!("volume {} lacks some of its data", self.name));
+        }
+        let is_short = |place: &&str| pools.iter().any(|pool| pool.place == *place && pool.purges_deleted);
+        let usable = self.replicas.iter().filter(|replica| replica.in_sync && replica.state != ReplicaState::Failed);
+        let places: Vec<&str> = usable.map(|replica| replica.place.as_str()).collect();
+        (!places.is_empty() && places.iter().all(is_short))
+            .then(|| format!("the space of volume {} is needed at once in {}", self.name, places.join(" and ")))
+    }
+}
+
 /// The last comparison of a volume's replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct ComparedView {
@@ -160,7 +175,7 @@ pub struct ComparedView {
     pub whole: bool,
     /// Bytes that could not be compared.
     pub left_out_bytes: u64,
-    /// Replicas that differ from the authority.
+    /// Replicas that differ from the majority or, without one, from the authority.
     pub differs: Vec<DifferingReplica>,
 }
 
@@ -184,7 +199,7 @@ pub struct CreateVolume {
     /// Size in bytes, a multiple of 512.
     pub size_bytes: u64,
     /// One replica in each of these pools (`NODE:POOL`), at most three; if empty, in those with the most room on two
-    /// nodes.
+    /// nodes. A name alone stands for the pools of that name on two nodes.
     #[serde(default)]
     pub pools: Vec<String>,
     /// The site whose files define it.

@@ -544,7 +544,7 @@ impl Storage for Daemon {
         name: &str,
         request: VerifyVolume,
     ) -> impl Future<Output = Result<VerificationView, ApiError>> {
-        self.volumes.start_verification(name, request.repair)
+        self.volumes.start_verification(name, request)
     }
 
     fn verification(&self, node: &str, id: &str) -> impl Future<Output = Result<VerificationView, ApiError>> {

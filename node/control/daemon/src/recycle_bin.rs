@@ -1,5 +1,7 @@
 //! API handlers for deleted VMs and volumes (ADR 0056).
 
+use std::collections::BTreeMap;
+
 use pollux_api::{ApiError, DeletedView, ErrorCode, RecycleBinView, Undelete, VmView, VolumeView};
 use pollux_http::RecycleBin;
 use pollux_state::{
@@ -22,7 +24,9 @@ impl RecycleBin for RecycleBinService {
             .hint("see their versions with `pollux cluster status`"));
         }
 
-        let view = |name: &str, deleted: u64, size_bytes| DeletedView {
+        let view = |id, name: &str, deleted: u64, size_bytes| DeletedView {
+            id,
+            vms: Vec::new(),
             name: name.into(),
             deleted,
             expires: deleted.saturating_add(UNDELETE_MS),
@@ -33,13 +37,22 @@ impl RecycleBin for RecycleBinService {
             .recycle_bin
             .vms
             .values()
-            .map(|entry| view(&entry.object.spec.name, entry.at, size(&entry.object)))
+            .map(|entry| view(entry.object.id.0, &entry.object.spec.name, entry.at, size(&entry.object)))
             .collect();
+        let mut needed_by = BTreeMap::<_, Vec<String>>::new();
+        for Deleted { object: vm, .. } in state.recycle_bin.vms.values() {
+            for volume in vm.needed_volumes() {
+                needed_by.entry(volume).or_default().push(vm.spec.name.clone());
+            }
+        }
         let mut volumes: Vec<_> = state
             .recycle_bin
             .volumes
             .values()
-            .map(|entry| view(&entry.object.name, entry.at, entry.object.size))
+            .map(|Deleted { at, object: volume }| DeletedView {
+                vms: needed_by.remove(&volume.id).unwrap_or_default(),
+                ..view(volume.id.0, &volume.name, *at, volume.size)
+            })
             .collect();
         vms.sort_by_key(|entry| entry.deleted);
         volumes.sort_by_key(|entry| entry.deleted);
@@ -74,7 +87,7 @@ impl RecycleBin for RecycleBinService {
         let state = self.cluster.current_state().await;
         let volume = newest(volumes_named(&state, name))
             .ok_or_else(|| not_deleted(ErrorCode::VolumeNotFound, "volume", name).volume(name))?;
-        let new = request.name.unwrap_or_else(|| name.to_owned());
+        let new = request.name.unwrap_or_else(|| volume.name.clone());
         self.cluster
             .propose(RecycleBinCommand::UndeleteVolume { volume: volume.id, name: new.clone() }.into())
             .await
@@ -82,12 +95,17 @@ impl RecycleBin for RecycleBinService {
         self.volumes.volume(&new).await
     }
 
-    /// Deletes for good every volume of this name in the recycle bin. There may be several, as names can be reused.
+    /// Deletes one volume in the recycle bin for good. Names can be reused, so it may take an ID to say which.
     async fn purge_volume(&self, name: &str) -> Result<RecycleBinView, ApiError> {
         let volumes: Vec<_> =
             volumes_named(&*self.cluster.current_state().await, name).map(|entry| entry.object.id).collect();
         if volumes.is_empty() {
             return Err(not_deleted(ErrorCode::VolumeNotFound, "volume", name).volume(name));
+        }
+        if volumes.len() > 1 {
+            let message = format!("{} deleted volumes were called {name}", volumes.len());
+            let hint = "nothing was purged; give the ID of one, as `pollux volume undelete` lists it";
+            return Err(ApiError::new(ErrorCode::DataLossRisk, message).volume(name).hint(hint));
         }
         self.cluster.propose(RecycleBinCommand::Purge { vms: Vec::new(), volumes }.into()).await?;
         self.deleted().await
@@ -124,8 +142,10 @@ impl RecycleBinService {
     }
 }
 
+/// The deleted volumes with this name or ID. No name begins with a digit.
 fn volumes_named<'a>(state: &'a ClusterState, name: &str) -> impl Iterator<Item = &'a Deleted<Volume>> {
-    state.recycle_bin.volumes.values().filter(move |entry| entry.object.name == name)
+    let id = name.parse::<u64>().ok();
+    state.recycle_bin.volumes.values().filter(move |entry| entry.object.name == name || Some(entry.object.id.0) == id)
 }
 
 fn deleted_volumes_of<'a>(state: &'a ClusterState, vm: &'a Vm) -> impl Iterator<Item = &'a Volume> {

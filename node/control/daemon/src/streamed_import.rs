@@ -15,7 +15,7 @@ use crate::{
     creation::{JobOutline, NewVm, NewVolume, NewVolumeSource, PlannedVm},
     services::TransferService,
     storage::{
-        find_pool_ids,
+        NewReplicas,
         transfers::durable_job::PendingJob,
         volume_names::{check_name_free, check_volume_name_length, disk_name},
     },
@@ -127,8 +127,8 @@ impl TransferService {
         }
 
         let has_streams = disks.iter().any(|(_, disk)| disk.adopt.is_none());
-        let pool_names = if has_streams { self.volumes.pools_or_default(pools, node).await? } else { Vec::new() };
-        let pools = find_pool_ids(state, &pool_names)?;
+        let replicas =
+            if has_streams { self.volumes.new_replicas(state, pools, node).await? } else { NewReplicas::default() };
         let mut volumes = Vec::new();
         for (name, StreamedDisk { size_bytes, serial, adopt }) in disks {
             if let Some(image) = adopt {
@@ -138,7 +138,7 @@ impl TransferService {
             }
             let size = size_bytes.max(*VOLUME_BYTES.start());
             let source = NewVolumeSource::Stream { bytes: size_bytes };
-            volumes.push(NewVolume { name, size, pools: pools.clone(), serial, source });
+            volumes.push(NewVolume { name, size, replicas: replicas.clone(), serial, source });
         }
         Ok(volumes)
     }

@@ -95,6 +95,10 @@ impl<'a> ReplicaPlacer<'a> {
         let with_snapshots =
             state.volumes.values().filter_map(|volume| Some(volume.snapshot.as_ref()?.source_volume)).collect();
         let mut reserved = BTreeMap::<_, u64>::new();
+        for (pool, space) in &seen.pools {
+            let occupied = |replica| space.replicas.get(&replica).copied();
+            reserved.insert(*pool, state.reserved_bytes(*pool, None, space.has_snapshots, occupied));
+        }
         let mut provisioned = BTreeMap::<_, u64>::new();
         for volume in state.volumes.values() {
             for (id, replica) in &volume.replicas {

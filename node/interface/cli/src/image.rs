@@ -11,7 +11,6 @@ use crate::{
     confirm::confirm,
     exit::CliError,
     output::{age, bytes, list, mib, note, now_ms, printable, show, table},
-    pool_selection::select_named_pools,
     vm::{FirmwareKind, describe_firmware, needs_uefi, note_dropped_settings},
     volume::send_and_follow,
 };
@@ -140,7 +139,7 @@ async fn import_file(
     firmware: Option<FirmwareKind>,
     pools: &[String],
 ) -> Result<(), CliError> {
-    let pools = select_named_pools(client, pools).await?;
+    let pools = pools.to_vec();
     let source = ImageSource::find(file, is_raw).await?;
     // An explicit BIOS overrides the firmware that an OVA describes.
     if matches!(firmware, None | Some(FirmwareKind::Uefi)) {

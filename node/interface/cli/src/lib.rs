@@ -46,7 +46,6 @@ mod output;
 mod parse_command_line;
 mod polling;
 mod pool;
-mod pool_selection;
 mod protection_loss;
 mod quota;
 mod remote;

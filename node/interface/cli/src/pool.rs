@@ -72,6 +72,9 @@ pub(crate) struct AddPoolArgs {
     /// Absolute path of the directory or block device on that node, `rbd://POOL[/NAMESPACE]`, or
     /// `nfs://SERVER[:PORT]/PATH[?uid=N&gid=N]`.
     path: PathBuf,
+    /// Accept a directory in memory, as on tmpfs. Its data is lost when the host goes down.
+    #[arg(long)]
+    allow_unsafe_storage: bool,
     #[command(flatten)]
     ceph: CephArgs,
 }
@@ -134,6 +137,7 @@ fn shared_url(verb: &AddPoolArgs) -> Option<String> {
 
 fn request(verb: AddPoolArgs) -> Result<AddPool, CliError> {
     let shared_url = shared_url(&verb);
+    let allow_unsafe_storage = verb.allow_unsafe_storage;
     let (node, name) = match verb.name.split_once(':') {
         Some((node, name)) => (Some(node.to_owned()), name.to_owned()),
         None => (None, verb.name),
@@ -146,7 +150,7 @@ fn request(verb: AddPoolArgs) -> Result<AddPool, CliError> {
     }
     if let Some(path) = shared_url {
         let ceph = if is_ceph { Some(verb.ceph.login()?) } else { None };
-        return Ok(AddPool { name, path, node, ceph });
+        return Ok(AddPool { name, path, node, ceph, allow_unsafe_storage });
     }
     if verb.path.is_relative()
         && !verb.path.exists()
@@ -164,7 +168,7 @@ fn request(verb: AddPoolArgs) -> Result<AddPool, CliError> {
         return Err(CliError::usage(format!("{} is not an absolute path", verb.path.display()))
             .hint("give the absolute path on that node"));
     }
-    Ok(AddPool { name, path: absolute(&verb.path)?, node, ceph: None })
+    Ok(AddPool { name, path: absolute(&verb.path)?, node, ceph: None, allow_unsafe_storage })
 }
 
 /// All pools, one per line.
@@ -229,12 +233,23 @@ mod tests {
     #[test]
     fn remote_pool_path_must_be_absolute() {
         let add = |name: &str, path: &str| {
-            request(AddPoolArgs { name: name.into(), path: path.into(), ceph: CephArgs::default() })
+            request(AddPoolArgs {
+                allow_unsafe_storage: false,
+                name: name.into(),
+                path: path.into(),
+                ceph: CephArgs::default(),
+            })
         };
         let remote = add("n2:fast", "/srv/fast").unwrap();
         assert_eq!(
             remote,
-            AddPool { name: "fast".into(), path: "/srv/fast".into(), node: Some("n2".into()), ceph: None }
+            AddPool {
+                name: "fast".into(),
+                path: "/srv/fast".into(),
+                node: Some("n2".into()),
+                ceph: None,
+                allow_unsafe_storage: false
+            }
         );
         assert_eq!(add("fast", "/srv/fast").unwrap().node, None);
         assert_eq!(add("nas", "nfs://nas/vms").unwrap().path, "nfs://nas/vms");

@@ -73,7 +73,7 @@ pub(crate) async fn for_pools(client: &ApiClient, places: &[String], error: ApiE
     }
     let known = client.pools().await.map(|pools| pools.into_iter().map(|pool| pool.place).collect::<Vec<_>>());
     let known = known.unwrap_or_default();
-    match places.iter().find(|place| !known.contains(place)) {
+    match places.iter().find(|place| place.contains(':') && !known.contains(place)) {
         Some(wrong) => explain(wrong, "pollux pool list", known, error),
         None => error.into(),
     }

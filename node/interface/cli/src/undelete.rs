@@ -5,14 +5,15 @@ use pollux_api::{ApiError, DeletedView, ErrorCode, ErrorKind, Undelete};
 
 use crate::{
     CliContext,
+    confirm::confirm,
     exit::CliError,
-    output::{age, bytes, format_time, now_ms, show, table},
+    output::{age, bytes, format_time, note, now_ms, show, table},
 };
 
 /// Arguments of `vm undelete` and `volume undelete`.
 #[derive(Debug, Args)]
 pub(crate) struct UndeleteArgs {
-    /// The name that it had; without one, all that can be undeleted are listed.
+    /// The name that it had, or the ID of a volume; without one, all that can be undeleted are listed.
     #[arg(value_name = "OLD")]
     name: Option<String>,
     /// Another name for it.
@@ -30,22 +31,45 @@ pub(crate) async fn is_supported(context: &CliContext) -> Result<bool, ApiError>
     }
 }
 
-/// True if the deletion of these volumes can be undone.
-pub(crate) async fn keeps(context: &CliContext, volumes: &[impl AsRef<str> + Sync]) -> bool {
-    for name in volumes {
-        if context.client.volume(name.as_ref()).await.is_ok_and(|volume| volume.restore.is_some()) {
-            return false;
-        }
-    }
-    is_supported(context).await.unwrap_or(false)
+/// What becomes of the data of a deletion.
+pub(crate) enum Outlook {
+    Recycled,
+    /// The user has asked for that, or the cluster has no recycle bin.
+    Final,
+    /// The recycle bin cannot keep it, for this reason.
+    NotKept(String),
 }
 
-/// The end of a confirmation's text.
-pub(crate) fn undo_text(can_undo: bool) -> &'static str {
-    if can_undo {
-        "It can be undeleted for a day, unless its space is needed earlier."
-    } else {
-        "This cannot be undone."
+impl Outlook {
+    /// That of deleting these volumes. `now`: the user does without the recycle bin.
+    pub(crate) async fn of(context: &CliContext, volumes: &[impl AsRef<str> + Sync], now: bool) -> Self {
+        if now || !is_supported(context).await.unwrap_or(false) {
+            return Self::Final;
+        }
+        let pools = context.client.pools().await.unwrap_or_default();
+        for name in volumes {
+            let volume = context.client.volume(name.as_ref()).await;
+            if let Some(why) = volume.ok().and_then(|volume| volume.undelete_obstacle(&pools)) {
+                return Self::NotKept(why);
+            }
+        }
+        Self::Recycled
+    }
+
+    /// Has the user confirm the deletion of `name`, which `what` describes. With `yes`, only a surprise is printed.
+    pub(crate) fn confirm(&self, what: &str, kind: &str, name: &str, yes: bool) -> Result<(), CliError> {
+        let outlook = match self {
+            Self::Recycled => "It can be undeleted for a day, unless its space is needed earlier.".to_owned(),
+            Self::Final => "This cannot be undone.".to_owned(),
+            Self::NotKept(why) => format!("This cannot be undone, because {why}."),
+        };
+        if !yes {
+            return confirm(&format!("{what} {outlook}"), kind, name, "if you are sure");
+        }
+        if matches!(self, Self::NotKept(_)) {
+            note(&outlook);
+        }
+        Ok(())
     }
 }
 
@@ -62,15 +86,37 @@ pub(crate) async fn volume(
     UndeleteArgs { name, new_name }: UndeleteArgs,
 ) -> Result<(), CliError> {
     let Some(name) = name else {
-        return show(context.format, &context.client.deleted().await?.volumes, |all| deleted_table(all));
+        return show(context.format, &context.client.deleted().await?.volumes, |all| deleted_volumes_table(all));
     };
     let volume = context.client.undelete_volume(&name, &Undelete { name: new_name }).await?;
     show(context.format, &volume, |volume| format!("volume {} is undeleted\n", volume.name))
 }
 
+/// `pollux volume purge`.
+pub(crate) async fn purge_volume(context: &CliContext, name: &str) -> Result<(), CliError> {
+    let before = context.client.deleted().await?.volumes;
+    let left = context.client.purge_volume(name).await?.volumes;
+    let purged = before.iter().find(|volume| volume.name == name || volume.id.to_string() == name);
+    show(context.format, &left, |_| match purged {
+        Some(DeletedView { name, vms, .. }) if !vms.is_empty() => {
+            format!("deleted volume {name} is purged, and with it deleted VM {}\n", vms.join(", "))
+        }
+        Some(_) | None => format!("deleted volume {name} is purged\n"),
+    })
+}
+
+fn cells(entry: &DeletedView) -> [String; 4] {
+    [entry.name.clone(), format_time(entry.deleted), bytes(entry.size_bytes), age(entry.expires, now_ms())]
+}
+
 fn deleted_table(all: &[DeletedView]) -> String {
+    table(["NAME", "DELETED", "SIZE", "PURGED IN"], &[2], all.iter().map(cells))
+}
+
+fn deleted_volumes_table(all: &[DeletedView]) -> String {
     let row = |entry: &DeletedView| {
-        [entry.name.clone(), format_time(entry.deleted), bytes(entry.size_bytes), age(entry.expires, now_ms())]
+        let [name, deleted, size, expires] = cells(entry);
+        [name, deleted, size, expires, entry.id.to_string(), entry.vms.join(", ")]
     };
-    table(["NAME", "DELETED", "SIZE", "PURGED IN"], &[2], all.iter().map(row))
+    table(["NAME", "DELETED", "SIZE", "PURGED IN", "ID", "DELETED VM"], &[2, 4], all.iter().map(row))
 }

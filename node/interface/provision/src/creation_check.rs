@@ -41,7 +41,7 @@ pub(crate) async fn check_pools(client: &ApiClient, named: &[String]) -> Result<
         return Ok(());
     }
     let pools = client.pools().await?;
-    let is_missing = |name: &&String| pools.iter().all(|pool| pool.place != **name);
+    let is_missing = |name: &&String| pools.iter().all(|pool| pool.place != **name && pool.name != **name);
     let Some(missing) = named.iter().find(is_missing) else { return Ok(()) };
     let error = ApiError::new(ErrorCode::PoolNotFound, format!("there is no pool {missing}"));
     Err(error.pool(missing).hint("give it as NODE:POOL, or a shared one by its name; see `pollux pool list`"))

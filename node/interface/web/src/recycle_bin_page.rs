@@ -32,22 +32,21 @@ pub(crate) fn page(ctx: PageRenderContext<'_>, deleted: Option<&RecycleBinView>)
 fn list(ctx: PageRenderContext<'_>, kind: &str, all: &[DeletedView]) -> Markup {
     let words = ctx.query.words();
     let mut names = BTreeSet::new();
-    // Of several with one name, the API reaches only the one that was deleted last.
+    // Of several with one name, that name stands for the one that was deleted last.
     let matching = all.iter().rev().filter(|deleted| words.matches(|| deleted.name.clone()));
     let rows: Vec<_> = matching.map(|deleted| (deleted, names.insert(&deleted.name))).collect();
 
     let row = |&(deleted, is_last): &(&DeletedView, bool)| {
         let name = &deleted.name;
-        let actions = [undelete(kind, name)].into_iter().chain((kind == "volume").then(|| purge_volume(name)));
+        let purge = (kind == "volume").then(|| purge_volume(deleted));
         let cells = [
             html! { (name) },
             html! { (bytes(deleted.size_bytes)) },
             ago(ctx.now, deleted.deleted),
             html! { "in " (age(deleted.expires, ctx.now)) },
-            if is_last {
-                buttons(ctx, actions)
-            } else {
-                html! { small { "first undelete the newer one, under another name" } }
+            html! {
+                (buttons(ctx, is_last.then(|| undelete(kind, name)).into_iter().chain(purge)))
+                @if !is_last { small { "first undelete the newer one, under another name" } }
             },
         ];
         (format!("deleted-{kind}-{name}-{}", deleted.deleted), cells)

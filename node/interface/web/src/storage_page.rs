@@ -103,7 +103,7 @@ fn volume_table(ctx: PageRenderContext<'_>, volumes: &[&VolumeView]) -> Markup {
             html! { @if let Some(vm) = &volume.vm { (vm_link(vm)) } @else { "unattached" } },
             html! { (bytes(volume.size_bytes)) },
             replicas(volume),
-            html! { @if volume.vm.is_none() { (actions::volume::delete(volume).button(ctx)) } },
+            html! { @if volume.vm.is_none() { (actions::volume::delete(ctx.overview, volume).button(ctx)) } },
         ];
         (format!("volume-{}", volume.id), cells)
     };

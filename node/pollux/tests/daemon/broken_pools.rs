@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use crate::harness::{TestCluster, shell, wait_for, wait_until};
 
 /// A file system on a loop device. Create it before the cluster, so that it outlives the daemons.
-struct Disk {
+pub(crate) struct Disk {
     dir: TempDir,
     device: String,
 }
@@ -29,7 +29,7 @@ impl Disk {
         Self { dir, device: device.trim().to_owned() }
     }
 
-    fn mounted(file_system: &str) -> Self {
+    pub(crate) fn mounted(file_system: &str) -> Self {
         let disk = Self::blank();
         disk.run(&format!("mkfs.{file_system} -q $DEVICE; mount $DEVICE mount"));
         disk
@@ -39,11 +39,11 @@ impl Disk {
         self.dir.path().join("mount")
     }
 
-    fn run(&self, script: &str) -> String {
+    pub(crate) fn run(&self, script: &str) -> String {
         shell(self.dir.path(), &format!("DEVICE={}; {script}", self.device))
     }
 
-    fn add_as(&self, cluster: &TestCluster, pool: &str) {
+    pub(crate) fn add_as(&self, cluster: &TestCluster, pool: &str) {
         cluster.retry(&format!("pool add {pool} {}", self.path().display()));
     }
 

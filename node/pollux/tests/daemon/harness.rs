@@ -272,7 +272,13 @@ impl TestCluster {
         std::fs::create_dir(&dir).unwrap();
         // A node's API is up slightly before its storage.
         wait_for("a pool", || {
-            let added = self.pollux(&["pool", "add", &format!("{node}:{name}"), dir.to_str().unwrap()]);
+            let added = self.pollux(&[
+                "pool",
+                "add",
+                &format!("{node}:{name}"),
+                dir.to_str().unwrap(),
+                "--allow-unsafe-storage",
+            ]);
             if added.code == 5 { Err(added.err) } else { Ok(added.success()) }
         });
         dir

@@ -37,6 +37,7 @@ mod memory_budget;
 mod migration_queueing;
 mod missing_address;
 mod notifications;
+mod pool_space;
 mod process_harness;
 mod readdress;
 mod rebuild;

@@ -13,7 +13,7 @@ fn with_pools(nodes: u8) -> TestCluster {
 }
 
 /// Imports the volume `name` with replicas in these pools, and returns its content.
-fn import(cluster: &TestCluster, name: &str, pools: &str) -> Vec<u8> {
+pub(crate) fn import(cluster: &TestCluster, name: &str, pools: &str) -> Vec<u8> {
     let content: Vec<u8> = (0..1u32 << 19).flat_map(|word| word.wrapping_mul(2_654_435_761).to_le_bytes()).collect();
     let image = cluster.dir().join("image");
     fs::write(&image, &content).unwrap();
@@ -77,7 +77,7 @@ fn drain_takes_replicas_along_unless_they_differ() {
     let is_blocked =
         |problem: &Value| problem["code"] == "rebuild_blocked" && problem["subjects"]["volumes"][0] == "data";
     cluster.wait_json("cluster status", |status| status["problems"].as_array().unwrap().iter().any(is_blocked));
-    cluster.run("volume verify data --repair").success();
+    cluster.run("volume verify data --repair --from n2:fast").success();
     drain.join().unwrap().success();
     wait_replicas(&cluster, "n1", "data", &["n1", "n3"]);
     cluster.run("pool remove n2:fast").success();
@@ -111,4 +111,26 @@ fn settings_and_replica_counts_are_checked() {
         status.contains("the loss of a is NOT survived") && status.contains("all replicas of volume data"),
         "{status}"
     );
+}
+
+#[test]
+fn volumes_that_are_created_while_a_host_is_away_get_their_replica_later() {
+    let mut cluster = TestCluster::new(3);
+    for node in ["n1", "n2"] {
+        cluster.pool(node, "fast");
+    }
+    cluster.stop("n2");
+    cluster.wait_down("n2");
+
+    cluster.run("volume create blank --size 1M").success();
+    cluster.run("volume create single --size 1M --pool n1:fast").success();
+    import(&cluster, "web", "--pool fast");
+    cluster.run("vm create web --volume web --firmware uefi --no-start --protect none").success();
+    cluster.run("vm clone web twin").success();
+    cluster.start("n2");
+
+    for name in ["blank", "web", "web-firmware", "twin", "twin-firmware"] {
+        wait_replicas(&cluster, "n1", name, &["n1", "n2"]);
+    }
+    assert_eq!(cluster.json("volume show single")["wanted_replicas"], 1);
 }

@@ -69,7 +69,10 @@ fn volume_is_imported_exported_repaired_and_migrated() {
     let file = volume.into_iter().find(|path| path.exists()).unwrap();
     File::options().write(true).open(file).unwrap().write_all_at(b"decay", 1 << 20).unwrap();
     cluster.run("volume verify data").failed(10, &["data"]);
-    let repaired = cluster.json("volume verify data --repair");
+    cluster.run("volume verify data --repair").failed(10, &["no majority", "--from"]);
+    cluster.run("volume replica add data n1:other").failed(4, &["known to differ"]);
+    cluster.run("volume verify data --from n1:fast").failed(2, &["--repair"]);
+    let repaired = cluster.json("volume verify data --repair --from n1:fast");
     assert_eq!(repaired["result"], "equal", "{repaired}");
     cluster.run("volume verify data").success();
 
@@ -141,4 +144,40 @@ fn restore_keeps_serials_and_protection_loss_warns() {
         |from: &str, to: &str| cluster.run(&format!("volume move data --from {from} --to {to}")).success().err;
     assert!(!migrate("n2:main", "n2:second").contains("warning"));
     assert!(migrate("n1:main", "n2:main").starts_with("warning: this ends the protection of VM db"));
+}
+
+#[test]
+fn repair_follows_the_majority_whichever_replica_is_damaged() {
+    let cluster = TestCluster::new(1);
+    let pools = ["a", "b", "c"].map(|name| cluster.pool("n1", name));
+    let content = crate::rebuild::import(&cluster, "data", "--pool n1:a --pool n1:b --pool n1:c");
+    let files = pools.map(|pool| {
+        fs::read_dir(pool).unwrap().map(|file| file.unwrap().path().join("data")).find(|path| path.exists()).unwrap()
+    });
+
+    for (file, place) in files.iter().zip(["n1:a", "n1:b", "n1:c"]) {
+        File::options().write(true).open(file).unwrap().write_all_at(b"decay", 1 << 20).unwrap();
+        cluster.run("volume verify data").failed(10, &[&format!("the data in {place} differs")]);
+        cluster.run(&format!("volume verify data --repair --from {place}")).failed(10, &["outvote"]);
+
+        cluster.run("volume verify data --repair").success();
+        assert!(files.iter().all(|file| fs::read(file).unwrap() == content), "after the damage in {place}");
+    }
+}
+
+#[test]
+fn pool_in_memory_needs_an_override_and_gets_no_volumes_unasked() {
+    let memory = tempfile::tempdir_in("/dev/shm").unwrap();
+    let disk = tempfile::tempdir_in("/var/tmp").unwrap();
+    let cluster = TestCluster::new(1);
+    cluster.retry(&format!("pool add disk {}", disk.path().display()));
+
+    let add = format!("pool add ram {}", memory.path().display());
+    cluster.run(&add).failed(4, &["is in memory", "--allow-unsafe-storage"]);
+    assert_eq!(fs::read_dir(memory.path()).unwrap().count(), 0, "nothing was written");
+    cluster.run(&format!("{add} --allow-unsafe-storage")).success();
+
+    cluster.run("cluster set --default-pool ram").success();
+    assert_eq!(cluster.json("volume create data --size 1M")["replicas"][0]["place"], "n1:disk");
+    assert_eq!(cluster.json("volume create scratch --size 1M --pool ram")["replicas"][0]["place"], "n1:ram");
 }

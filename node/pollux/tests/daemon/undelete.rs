@@ -43,3 +43,19 @@ fn purge_and_pool_removal_delete_the_files() {
     wait_until("the replica to go", || last.exists(), |exists| !exists);
     assert!(cluster.names("volume undelete").is_empty());
 }
+
+#[test]
+fn purge_takes_one_volume_and_names_its_vm() {
+    let cluster = TestCluster::with_pool();
+    for _ in 0..2 {
+        cluster.vm_with_disk("web", "");
+        cluster.run("vm delete web --volumes --yes").success();
+    }
+    cluster.run("volume purge web").failed(4, &["2 deleted volumes", "ID"]);
+
+    let older = cluster.json("volume undelete")[0]["id"].clone();
+    let purged = cluster.run(&format!("volume purge {older}")).success();
+    assert!(purged.out.contains("with it deleted VM web"), "{purged:?}");
+    assert_eq!(cluster.names("vm undelete"), ["web"]);
+    cluster.run("vm undelete web").success();
+}

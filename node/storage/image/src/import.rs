@@ -24,7 +24,18 @@ pub struct InspectedImage {
 
 /// An image that is complete.
 #[derive(Debug, Clone)]
-pub struct UntruncatedImage(InspectedImage);
+pub struct UntruncatedImage {
+    image: InspectedImage,
+    allocated_bytes: u64,
+}
+
+impl UntruncatedImage {
+    /// An estimate of the data in its disk, in bytes: the space that its file takes.
+    #[must_use]
+    pub fn estimated_data_bytes(&self) -> u64 {
+        self.allocated_bytes
+    }
+}
 
 impl InspectedImage {
     /// Runs `qemu-img info`, and compares it with the header if we parse that. The virtual size may be up to `size_max`
@@ -63,8 +74,12 @@ impl InspectedImage {
         let _guard = stop.clone().drop_guard();
         let source = self.source.clone();
         let disk = self.disk.clone();
-        blocking(move || source.verify_checksums(&disk, &stop).map_err(|error| source.error(error))).await?;
-        Ok(UntruncatedImage(self))
+        let verify = move || match source.verify_checksums(&disk, &stop) {
+            Ok(()) => Ok(source.allocated_bytes()),
+            Err(error) => Err(source.error(error)),
+        };
+        let allocated_bytes = blocking(verify).await?;
+        Ok(UntruncatedImage { image: self, allocated_bytes })
     }
 
     /// The size of the disk in it, in bytes.
@@ -92,7 +107,7 @@ impl InspectedImage {
 /// # Errors
 /// See [`ImageConvertError`].
 pub async fn import<D: BlockBackend + ?Sized>(
-    UntruncatedImage(image): &UntruncatedImage,
+    UntruncatedImage { image, .. }: &UntruncatedImage,
     volume: &mut D,
     data_max: u64,
     progress: &watch::Sender<ImageConvertProgress>,

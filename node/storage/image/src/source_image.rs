@@ -240,6 +240,12 @@ impl SourceImage {
         self.disk.data.bytes
     }
 
+    /// The same without the holes of a sparse file. Blocks.
+    pub(crate) fn allocated_bytes(&self) -> u64 {
+        let metadata = self.disk.data.file.as_local().and_then(|file| file.metadata().ok());
+        metadata.map_or(u64::MAX, |file| std::os::unix::fs::MetadataExt::blocks(&file) * 512).min(self.bytes())
+    }
+
     /// Opens its disk for reading.
     pub(crate) async fn open_disk(&self, tool: &QemuImg) -> Result<LayeredImage, ImageConvertError> {
         let other_files: Arc<dyn ReferencedFiles> = match &self.disk.archive {

@@ -121,8 +121,8 @@ pub enum MirrorInput {
         range: Range<u64>,
         /// The authoritative replica, according to the log.
         authority: ReplicaId,
-        /// Copy differing pieces from `authority`. Members stay in the set meanwhile.
-        repair: bool,
+        /// Members stay in the set while they are repaired.
+        repair: crate::ReplicaRepair,
     },
     /// Like [`Self::Compare`] for the whole volume and without repair, but includes a replica that is still being
     /// filled. Each piece is compared once it is copied, and the last once the replica is a member. If the replica
@@ -199,10 +199,9 @@ pub enum MirrorEffect {
     Compared {
         /// The range, in bytes.
         range: Range<u64>,
-        /// Members that differ from the authority; or, if the authority is not in the set, from another member, and
-        /// then nothing is repaired.
+        /// Members that differ from the majority. Without one, from the source of the repair, or else the authority.
         outcome: Result<BTreeSet<ReplicaId>, ReplicaCompareError>,
-        /// The authoritative digest, if the piece was compared.
+        /// The digest of the others, if the piece was compared.
         digest: Option<DiskRangeDigest>,
     },
     /// No requests are made and none succeeds from here on.

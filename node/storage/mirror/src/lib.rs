@@ -52,6 +52,7 @@ mod range_locks;
 mod request;
 mod resync_plan;
 mod undo_log;
+mod verdict;
 
 pub use bitmap::{DIRTY_CHUNK_BYTES, EXTENT_BYTES, ExtentSet, VolumeChunkSet};
 pub use changed_blocks::{CHANGE_IDS_MAX, ChangeId, ChangedBlocks, ChangedBlocksUpdate};
@@ -68,6 +69,7 @@ pub use request::{
 };
 pub use resync_plan::{InheritedChanges, ReplicaDirtyMap, ResyncPlan, plan_resync};
 pub use undo_log::{DiskWriteUndoStep, EpochBoundary, UNDO_BYTES_MAX, UndoLog, UndoLogError, concurrent_writes};
+pub use verdict::ReplicaRepair;
 
 /// Milliseconds since an arbitrary point in this daemon incarnation.
 pub type Millis = u64;

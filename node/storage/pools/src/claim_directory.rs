@@ -2,7 +2,9 @@
 
 use std::{fs, io, path::Path};
 
+use pollux_disk::MEMORY_FS_TYPES;
 use pollux_state::{ClusterState, id::PoolId};
+use rustix::fs::statfs;
 
 use super::{
     NodeStorage,
@@ -18,10 +20,14 @@ impl NodeStorage {
     ///
     /// # Errors
     /// [`PoolOpenError`]: it cannot become this pool.
-    pub fn claim_pool(&self, name: &str, path: &Path) -> Result<Option<PoolId>, PoolOpenError> {
+    pub fn claim_pool(&self, name: &str, path: &Path, allows_memory: bool) -> Result<Option<PoolId>, PoolOpenError> {
         let state = self.state();
         let mut adopted = None;
         self.inner.pools.prepare(name, path, |directory| {
+            // A directory that cannot be examined gets a better error from the next step.
+            if !allows_memory && statfs(directory).is_ok_and(|found| MEMORY_FS_TYPES.contains(&found.f_type)) {
+                return Err(PoolOpenError::InMemory(directory.to_owned()));
+            }
             adopted = self.mark_directory(&state, name, directory)?;
             Ok(())
         })?;

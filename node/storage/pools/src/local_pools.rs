@@ -87,6 +87,9 @@ pub enum PoolOpenError {
         /// The directory of the mount points.
         base: PathBuf,
     },
+    /// The directory is on tmpfs or ramfs.
+    #[error("{0} is in memory: its data would be lost when the host goes down")]
+    InMemory(PathBuf),
     /// The pool is still being opened.
     #[error("{path} is still being mounted (since {})", humantime::format_rfc3339_seconds(*.since))]
     Opening {

@@ -1,4 +1,4 @@
-//! Purges deleted volumes when a pool needs their space (ADR 0056).
+//! Drops the replicas of deleted volumes when their pool needs the space (ADR 0056).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,6 +7,7 @@ use std::{
 
 use pollux_state::{
     ClusterState, Proposal, RecycleBinCommand,
+    feature_level::PARTIAL_PURGES_SINCE,
     id::{PoolId, ReplicaId, VolumeId},
     volume::Pool,
 };
@@ -48,7 +49,7 @@ impl NodeStorage {
 
     /// One host does this for a shared pool, a volume at a time, since their sizes are unknown. Never returns.
     pub(crate) async fn purge_shared_pool_for_space(&self, record: &Pool) {
-        let is_short = |space: PoolCapacity| space.free < reserve_bytes(space.size);
+        let is_short = |space: PoolCapacity| space.purges_deleted();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             if self.inner.probes.space(record.id).is_some_and(is_short) && self.wait_for_turn(record).is_zero() {
@@ -72,9 +73,22 @@ impl NodeStorage {
     }
 
     async fn purge(&self, pool: PoolId, volumes: Vec<VolumeId>) {
-        let automatic_reason = Some(format!("pool {} needs the space", self.state().pool_location(pool)));
-        let command = RecycleBinCommand::Purge { vms: Vec::new(), volumes }.into();
+        let state = self.state();
+        let automatic_reason = Some(format!("pool {} needs the space", state.pool_location(pool)));
+        let command = if state.level >= PARTIAL_PURGES_SINCE {
+            RecycleBinCommand::DropDeletedReplicas { pool, volumes }.into()
+        } else {
+            RecycleBinCommand::Purge { vms: Vec::new(), volumes }.into()
+        };
         self.inner.consensus.propose_until_applied(Proposal { automatic_reason, ..self.proposal(command) }).await;
+    }
+}
+
+impl PoolCapacity {
+    /// True if it has too little space to keep the replica of a volume that is deleted now.
+    #[must_use]
+    pub fn purges_deleted(&self) -> bool {
+        self.free < reserve_bytes(self.size)
     }
 }
 
@@ -91,7 +105,11 @@ fn choose_oldest(
     bytes: u64,
 ) -> Option<Vec<VolumeId>> {
     let mut deleted: Vec<_> = state.recycle_bin.volumes_in(pool).collect();
-    deleted.sort_by_key(|entry| entry.at);
+    // Volumes that can still be undeleted from another pool go first.
+    deleted.sort_by_key(|entry| {
+        let volume = &entry.object;
+        (!volume.can_spare(|id| volume.replicas.get(&id).is_some_and(|replica| replica.pool == pool)), entry.at)
+    });
     let oldest_first = || deleted.iter().map(|entry| &entry.object);
     let Some(sizes) = sizes else {
         // Without sizes, one volume is purged at a time.

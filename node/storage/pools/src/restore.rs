@@ -144,6 +144,10 @@ impl NodeStorage {
         let Some(record) = state.volumes.get(&id) else { return false };
         if let Some(source) = record.restore.as_deref().cloned() {
             let barrier = volume.close_unrestored(handle, source.missing.ranges().collect());
+            // The missing parts stay closed without a filler.
+            if source.is_halted {
+                return true;
+            }
             let mut filler =
                 VolumeFiller { storage: self.clone(), volume: id, handle: handle.clone(), barrier, source };
             self.spawn(Box::pin(async move { filler.run().await }));

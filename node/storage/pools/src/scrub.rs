@@ -18,7 +18,7 @@ use pollux_state::{
     volume::{StorageMigrationStage, Volume},
     whole_ms,
 };
-use pollux_volume::{ReplicaComparison, VolumeHandle};
+use pollux_volume::{ReplicaComparison, ReplicaRepair, VolumeHandle};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -304,7 +304,8 @@ impl NodeStorage {
         };
 
         let started = self.inner.scrubs.now();
-        let compared = handle.compare_fully(part.clone(), (volume.authoritative_replica, false), 1, |_| ()).await;
+        let compared =
+            handle.compare_fully(part.clone(), (volume.authoritative_replica, ReplicaRepair::Off), 1, |_| ()).await;
         let Some(found) = compared else { return false };
         let differs: Vec<String> =
             found.mismatches.keys().map(|id| self.state().replica_location(volume, *id)).collect();
@@ -318,14 +319,7 @@ impl NodeStorage {
         }
 
         if mismatch {
-            let authority = self.state().replica_location(volume, volume.authoritative_replica);
-            tracing::error!(
-                volume = volume.name,
-                ?differs,
-                authority,
-                ?part,
-                "scrub: replicas differ from the authority"
-            );
+            tracing::error!(volume = volume.name, ?differs, ?part, "scrub: replicas differ");
         }
         if finished {
             tracing::info!(volume = volume.name, "scrub: the whole volume was compared");

@@ -16,7 +16,7 @@ use pollux_state::{
     volume::{StorageMigration, StorageMigrationStage, Volume, VolumeHoldPurpose},
     whole_ms,
 };
-use pollux_volume::{ReplicaComparison, VolumeHandle, VolumeHandover};
+use pollux_volume::{ReplicaComparison, ReplicaRepair, VolumeHandle, VolumeHandover};
 use tokio::{sync::oneshot, time::Instant};
 
 use super::{NodeStorage, compare_locks::ReplicaComparePurpose, verify_replicas::ROUNDS_MAX, volume_at_generation};
@@ -187,8 +187,7 @@ fn describe_mismatch(state: &ClusterState, volume: &Volume, found: &ReplicaCompa
     let first = first_ranges.map(|range| range.start).min()?;
     let differs: Vec<String> = found.mismatches.keys().map(|id| state.replica_location(volume, *id)).collect();
     let differs = differs.join(", ");
-    let authority = state.replica_location(volume, volume.authoritative_replica);
-    Some(format!("{differs} differs from {authority} at byte {first}"))
+    Some(format!("{differs} differs from another replica at byte {first}"))
 }
 
 fn copied_bytes(handle: &VolumeHandle, to: ReplicaId) -> u64 {
@@ -207,7 +206,8 @@ fn needs_writer(state: &ClusterState, volume: &Volume, now: UnixMs) -> bool {
     };
     // Its VM is created a moment later, which would end the hold.
     let is_placed = volume.attached_vm.is_some() || now.abs_diff(volume.created_at) > RESTORE_VM_MS_MAX;
-    let restoring = is_placed && volume.restore.as_ref().is_some_and(|restore| restore.restore_test.is_none());
+    let restoring = is_placed
+        && volume.restore.as_ref().is_some_and(|restore| restore.restore_test.is_none() && !restore.is_halted);
     (needs_resync || migrating || restoring) && !volume.import_incomplete
 }
 
@@ -359,7 +359,12 @@ impl NodeStorage {
             // A running comparison would find the same. Wait for it rather than restart it.
             let _guard = self.inner.compare_locks.lock(volume.id, ReplicaComparePurpose::Migration).await;
             handle
-                .compare_fully(0..volume.stored_bytes(), (volume.authoritative_replica, false), ROUNDS_MAX, |_| ())
+                .compare_fully(
+                    0..volume.stored_bytes(),
+                    (volume.authoritative_replica, ReplicaRepair::Off),
+                    ROUNDS_MAX,
+                    |_| (),
+                )
                 .await
         };
         let found = tokio::select! {

@@ -16,7 +16,7 @@ use pollux_state::{
     id::{Generation, ReplicaId, VolumeId},
     volume::{StorageMigrationStage, Volume, VolumeHoldPurpose},
 };
-use pollux_volume::{ReplicaComparison, VolumeHandle};
+use pollux_volume::{ReplicaComparison, ReplicaRepair, VolumeHandle};
 
 use super::{NodeStorage, VolumeHoldError, compare_locks::ReplicaComparePurpose, volume_at_generation};
 
@@ -32,7 +32,7 @@ const REPORT_TIMEOUT_MS: u64 = 5_000;
 /// A step of a verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VolumeVerifyStep {
-    /// Compares everything, and copies differing pieces if `repair` is set.
+    /// Compares everything, and in a repair copies differing pieces.
     Comparing,
     /// Compares everything again, after differing pieces were copied.
     ComparingAgain,
@@ -128,7 +128,7 @@ impl NodeStorage {
     pub async fn verify(
         &self,
         id: VolumeId,
-        repair: bool,
+        repair: ReplicaRepair,
         on_progress: impl Fn(VolumeVerifyStep, &ReplicaComparison),
     ) -> Result<VolumeVerifyResult, VolumeVerifyError> {
         let _guard = self.inner.compare_locks.lock(id, ReplicaComparePurpose::Verify).await;
@@ -172,7 +172,7 @@ impl NodeStorage {
     async fn verify_held(
         &self,
         id: VolumeId,
-        repair: bool,
+        repair: ReplicaRepair,
         on_progress: &impl Fn(VolumeVerifyStep, &ReplicaComparison),
     ) -> Result<Option<VolumeVerifyResult>, VolumeVerifyError> {
         let mut held = self.hold(id, VolumeHoldPurpose::Verify).await?;
@@ -198,20 +198,29 @@ impl NodeStorage {
         &self,
         volume: &Volume,
         handle: &VolumeHandle,
-        repair: bool,
+        repair: ReplicaRepair,
         on_progress: &impl Fn(VolumeVerifyStep, &ReplicaComparison),
     ) -> Result<Option<VolumeVerifyResult>, VolumeVerifyError> {
         let range = 0..volume.stored_bytes();
         let authoritative_replica = volume.authoritative_replica;
+        let may_repair = match repair {
+            ReplicaRepair::Off => false,
+            // Two replicas that differ have no majority.
+            ReplicaRepair::Majority => volume.in_sync.len() > 2,
+            ReplicaRepair::From(_) => true,
+        };
         let comparing = async {
             let report = |now: &ReplicaComparison| on_progress(VolumeVerifyStep::Comparing, now);
             let found =
                 handle.compare_fully(range.clone(), (authoritative_replica, repair), ROUNDS_MAX, report).await?;
             let mut after_repair = None;
-            if repair && !found.mismatches.is_empty() {
+            if may_repair && !found.mismatches.is_empty() {
                 let report = |now: &ReplicaComparison| on_progress(VolumeVerifyStep::ComparingAgain, now);
-                after_repair =
-                    Some(handle.compare_fully(range, (authoritative_replica, false), ROUNDS_MAX, report).await?);
+                after_repair = Some(
+                    handle
+                        .compare_fully(range, (authoritative_replica, ReplicaRepair::Off), ROUNDS_MAX, report)
+                        .await?,
+                );
             }
             Some((found, after_repair))
         };
@@ -247,8 +256,8 @@ impl NodeStorage {
             let is_complete = whole && found.skipped_bytes() == 0;
             now.has_mismatch() && is_complete && now.mismatched.is_subset(&compared.in_sync)
         } else {
-            // The authority may be the wrong one.
-            replicas.insert(compared.authoritative_replica);
+            // All that took part, so that the mismatch outlasts the removal of a replica that was right.
+            replicas.extend(compared.in_sync.intersection(&now.in_sync));
             !replicas.is_subset(&now.mismatched)
         };
         if !is_news {

@@ -38,7 +38,7 @@ pub use local::LocalReplica;
 pub use nvram::{
     FirmwareNvram, NvramInitError, NvramSaveObserver, TpmSaveTask, TpmSaver, TpmStateError, load as load_state, prepare,
 };
-pub use pollux_mirror::{EpochBoundary, MirrorStopReason};
+pub use pollux_mirror::{EpochBoundary, MirrorStopReason, ReplicaRepair};
 pub use pool_directory::LocalReplicaOpenParams;
 pub use provider::{VolumeProvider, VolumeUnavailable};
 pub use qemu_drive::{DriveHandle, DriveStats, QemuFacingDrive};

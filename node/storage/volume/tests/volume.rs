@@ -24,8 +24,8 @@ use pollux_disk::{
 use pollux_mirror::{EpochBoundary, MirrorLimits, ReplicaOp, ReplicaOpError, VolumeTakeoverError};
 use pollux_volume::{
     ConnectedReplica, InSyncSet, InSyncSetChange, LocalReplicaOpenParams, QemuFacingDrive, ReplicaClaim, ReplicaClient,
-    ReplicaConnector, ReplicaRegistry, ReplicaReply, ReplicaSessionLost, ResyncSlots, Volume, VolumeHandle,
-    VolumeHandover, VolumeStartError, VolumeStartParams,
+    ReplicaConnector, ReplicaRegistry, ReplicaRepair, ReplicaReply, ReplicaSessionLost, ResyncSlots, Volume,
+    VolumeHandle, VolumeHandover, VolumeStartError, VolumeStartParams,
 };
 use pollux_wire::{
     id::{Generation, Incarnation, NodeId, Owner, ReplicaId, VolumeId},
@@ -435,7 +435,7 @@ async fn abandoned_comparison_is_stopped() {
     let comparing = async {
         // Piece by piece, from two replicas.
         handle.set_resync_limit(Some(1 << 20)).await;
-        handle.compare(0..SIZE, R1, false).await.expect("it is in use")
+        handle.compare(0..SIZE, R1, ReplicaRepair::Off).await.expect("it is in use")
     };
     let progress = poll_while(&mut volume, comparing).await;
     poll_until(&mut volume, "the first piece", || progress.borrow().compared_up_to > 0).await;
@@ -702,18 +702,25 @@ async fn corrupt_replica_is_detected_and_repaired() {
     let (fixture, mut volume, handle) = running().await;
     write(&mut volume, 0, 1, 65_536).await.unwrap();
     perform(&mut volume, DiskOp::Flush).await.unwrap();
-    let compared =
-        poll_while(&mut volume, handle.compare_fully(0..SIZE, (R1, false), 3, |_| ())).await.expect("in use");
+    let compared = poll_while(&mut volume, handle.compare_fully(0..SIZE, (R1, ReplicaRepair::Off), 3, |_| ()))
+        .await
+        .expect("in use");
     assert_eq!((compared.compared_up_to, compared.mismatches.len(), compared.skipped_bytes()), (SIZE, 0, 0));
 
     std::fs::File::options().write(true).open(fixture.data(R2)).unwrap().write_all_at(&[9; 16], 32_768).unwrap();
-    let found = poll_while(&mut volume, handle.compare_fully(0..SIZE, (R1, false), 3, |_| ())).await.expect("in use");
+    let found = poll_while(&mut volume, handle.compare_fully(0..SIZE, (R1, ReplicaRepair::Off), 3, |_| ()))
+        .await
+        .expect("in use");
     assert_eq!(found.mismatches.keys().collect::<Vec<_>>(), [&R2]);
     assert!(found.mismatches[&R2].ranges[0].contains(&32_768), "{found:?}");
     let mut notified = 0;
-    poll_while(&mut volume, handle.compare_fully(0..SIZE, (R1, true), 3, |_| notified += 1)).await.expect("in use");
+    poll_while(&mut volume, handle.compare_fully(0..SIZE, (R1, ReplicaRepair::From(R1)), 3, |_| notified += 1))
+        .await
+        .expect("in use");
     assert!(notified > 1, "progress is reported");
-    let found = poll_while(&mut volume, handle.compare_fully(0..SIZE, (R1, false), 3, |_| ())).await.expect("in use");
+    let found = poll_while(&mut volume, handle.compare_fully(0..SIZE, (R1, ReplicaRepair::Off), 3, |_| ()))
+        .await
+        .expect("in use");
     assert!(found.mismatches.is_empty(), "{found:?}");
     drop(volume);
     assert_eq!(fixture.bytes_of(R1), fixture.bytes_of(R2));
@@ -724,14 +731,14 @@ async fn interrupted_comparison_notifies_its_caller() {
     let (_fixture, mut volume, handle) = running().await;
     write(&mut volume, 0, 1, 65_536).await.unwrap();
     // Started before the guest is paused.
-    let progress = poll_while(&mut volume, handle.compare(0..SIZE, R1, false)).await.expect("in use");
+    let progress = poll_while(&mut volume, handle.compare(0..SIZE, R1, ReplicaRepair::Off)).await.expect("in use");
     poll_while(&mut volume, handle.hand_over()).await.expect("in use");
     assert!(progress.has_changed().is_err() && !progress.borrow().finished);
     // Started while it is paused.
-    let refused = poll_while(&mut volume, handle.compare_fully(0..SIZE, (R1, false), 3, |_| ()));
+    let refused = poll_while(&mut volume, handle.compare_fully(0..SIZE, (R1, ReplicaRepair::Off), 3, |_| ()));
     assert_eq!(tokio::time::timeout(TEST_TIMEOUT, refused).await.expect("the call returns"), None);
     assert!(poll_while(&mut volume, handle.take_back()).await);
-    let compared = poll_while(&mut volume, handle.compare_fully(0..SIZE, (R1, false), 3, |_| ())).await;
+    let compared = poll_while(&mut volume, handle.compare_fully(0..SIZE, (R1, ReplicaRepair::Off), 3, |_| ())).await;
     assert!(compared.is_some_and(|found| found.mismatches.is_empty()), "the guest resumes here after all");
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pollux_mirror::{DiskRangeDigest, EXTENT_BYTES, MirrorInput, ReplicaCompareError};
+use pollux_mirror::{DiskRangeDigest, EXTENT_BYTES, MirrorInput, ReplicaCompareError, ReplicaRepair};
 use pollux_wire::id::ReplicaId;
 
 use super::{
@@ -47,7 +47,7 @@ impl VolumeSimWorld {
         let members: Vec<ReplicaId> = self.log.members.iter().copied().collect();
         let authority = self.rng.pick(&members);
         let start = self.rng.below(self.size);
-        self.apply(MirrorInput::Compare { range: start..self.size, authority, repair: true });
+        self.apply(MirrorInput::Compare { range: start..self.size, authority, repair: ReplicaRepair::From(authority) });
     }
 
     /// Checks a comparison result: uncorrupted members must always match.
@@ -81,7 +81,7 @@ impl VolumeSimWorld {
         self.reached = start;
         let authority = *self.log.members.first().expect("the set is never empty");
         let range = start..(start + EXTENT_BYTES).min(self.size);
-        self.apply(MirrorInput::Compare { range, authority, repair: true });
+        self.apply(MirrorInput::Compare { range, authority, repair: ReplicaRepair::From(authority) });
     }
 
     /// Describes what remains to be compared during those writes.
@@ -111,7 +111,7 @@ impl VolumeSimWorld {
         self.trace.line(self.now, format_args!("unit {unit} of {replica} is corrupted"));
         self.stores[store_index(replica)].corrupt(unit, WriteStamp::MAX);
         self.corrupt = Some(CorruptReplicaUnit { replica, unit, found: false, scan_done: false });
-        self.apply(MirrorInput::Compare { range: 0..self.size, authority, repair: true });
+        self.apply(MirrorInput::Compare { range: 0..self.size, authority, repair: ReplicaRepair::From(authority) });
     }
 
     /// The reason why it is not repaired yet.

@@ -127,6 +127,11 @@ impl StateMachineProptestDriver {
                 name,
             }
             .into(),
+            _ if action.one_in(2) => RecycleBinCommand::DropDeletedReplicas {
+                pool: pick(state.pools.keys().copied(), action).unwrap_or(P1),
+                volumes: state.recycle_bin.volumes.keys().copied().collect(),
+            }
+            .into(),
             _ => RecycleBinCommand::Purge {
                 vms: odd.then_some(WEB).into_iter().collect(),
                 volumes: vec![VolumeId(action.vm)],

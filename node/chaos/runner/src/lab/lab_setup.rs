@@ -173,7 +173,7 @@ impl RunningLabTestbed {
     pub(super) fn add_pools(&self, via: usize) -> Result<()> {
         POOLS.into_iter().try_for_each(|pool| {
             let path = self.disks.pool_dir(self.nodes.hosts()[via].name(), pool);
-            self.run_checked(via, &to_args(&["pool", "add", pool, &path.to_string_lossy()]))
+            self.run_checked(via, &to_args(&["pool", "add", pool, &path.to_string_lossy(), "--allow-unsafe-storage"]))
         })
     }
 

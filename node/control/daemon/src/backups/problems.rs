@@ -132,8 +132,11 @@ pub(crate) fn problems(state: &ClusterState, now: UnixMs) -> Vec<Problem> {
     // A restore test reports its own failure.
     for (volume, restore) in state.restoring_volumes().filter(|(_, restore)| restore.restore_test.is_none()) {
         let Some(reason) = &restore.failure else { continue };
-        let todo =
-            "fix the cause, and it continues by itself; a guest that needs the missing data is paused until then";
+        let todo = if restore.is_halted {
+            "restore the backup again, and delete this volume"
+        } else {
+            "fix the cause, and it continues by itself; a guest that needs the missing data is paused until then"
+        };
         let problem = Problem::new(
             ProblemCode::RestoreStalled,
             format!("the restore of volume {} is stalled: {reason}", volume.name),

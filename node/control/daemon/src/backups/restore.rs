@@ -1,6 +1,6 @@
 //! Creates a VM and its volumes from a backup (ADR 0055). Their writer then fetches the data.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytesize::ByteSize;
 use pollux_api::{
@@ -12,7 +12,7 @@ use pollux_state::{
     apply::lookup::VmTerm,
     backup::{BackupRepository, BackupTaskId},
     id::MacAddr,
-    limits::NAME_MAX,
+    limits::{INITIAL_REPLICAS_MAX, NAME_MAX},
     validation::check_name,
     vm::{Nic, VmSpec},
     volume_restore::VolumeRestore,
@@ -25,7 +25,7 @@ use crate::{
     name_list_format::{derived_volume_name, format_names},
     services::BackupService,
     snapshots::wait_cloned,
-    storage::{find_pool_ids, find_volume, vm_creation_journal::VmCreationJournal},
+    storage::{DataSize, NewReplicas, PoolChoice, find_volume, vm_creation_journal::VmCreationJournal},
     vms::{
         clone_identity::{CloneIdentity, seed_candidates},
         create_vm::ValidatedNewVm,
@@ -62,7 +62,8 @@ impl BackupService {
 
         let pools = self.choose_pools(&definition, disks, request.pools, is_test).await?;
         let mut creations = Vec::new();
-        for ((disk, name), pools) in disks.iter().zip(&names).zip(&pools) {
+        let replicas = pools.iter().map(|choice| choice.resolve(&state)).collect::<Result<Vec<_>, _>>()?;
+        for ((disk, name), replicas) in disks.iter().zip(&names).zip(&replicas) {
             let restore = VolumeRestore {
                 repository: repository.id,
                 backup,
@@ -71,8 +72,9 @@ impl BackupService {
                 missing: disk.data.clone(),
                 restore_test,
                 failure: None,
+                is_halted: false,
             };
-            let pools = find_pool_ids(&state, pools)?;
+            let pools = replicas.pools.clone();
             creations.push(BackupCommand::RestoreVolume { name: name.clone(), size: disk.size, pools, restore }.into());
         }
         self.dry_run_restore(&state, &creations, &definition, is_test).await?;
@@ -83,6 +85,10 @@ impl BackupService {
         let mut protection = Protection::default();
         let created = async {
             self.create_restored_volumes(creations, &definition, &mut journal).await?;
+            // A test fetches only what its guest reads, so it needs no room for the whole backup.
+            if !is_test {
+                self.provide_for(disks, &names, &replicas).await?;
+            }
             let (new, create) =
                 Box::pin(self.plan_restored_vm(&self.cluster.applied(), &definition, is_test, &mut warnings)).await?;
             if request.new_identity {
@@ -133,6 +139,21 @@ impl BackupService {
         for (name, serial) in &definition.serials {
             let volume = find_volume(&self.cluster.applied(), name)?.id;
             self.cluster.propose(VolumeCommand::SetSerial { volume, serial: serial.clone() }.into()).await?;
+        }
+        Ok(())
+    }
+
+    /// Reserves the space of the restored volumes, and records the replicas that they could not get yet.
+    async fn provide_for(
+        &self,
+        disks: &[DiskContents],
+        names: &[String],
+        replicas: &[NewReplicas],
+    ) -> Result<(), ApiError> {
+        for ((disk, name), replicas) in disks.iter().zip(names).zip(replicas) {
+            let volume = find_volume(&self.cluster.applied(), name)?.id;
+            self.volumes.reserve_space(volume, DataSize::Known(disk.data_bytes)).await?;
+            self.volumes.want_replicas(volume, replicas).await?;
         }
         Ok(())
     }
@@ -256,7 +277,7 @@ impl BackupService {
         disks: &[DiskContents],
         named: Vec<String>,
         is_test: bool,
-    ) -> Result<Vec<Vec<String>>, ApiError> {
+    ) -> Result<Vec<PoolChoice>, ApiError> {
         let pools = self.volumes.pools().await?;
         // A restore test needs only one replica, so it does not take the earlier pools.
         if named.is_empty()
@@ -267,20 +288,28 @@ impl BackupService {
             return Ok(earlier);
         }
 
-        let mut chosen = if named.is_empty() { self.volumes.default_pools(&definition.vm).await? } else { named };
+        let mut chosen = self.volumes.choose_pools(&named, definition.vm.node.as_deref()).await?;
         if is_test {
             // A test fetches only what its guest reads, so it needs no room for the whole backup.
-            chosen.truncate(1);
+            chosen.places.truncate(1);
             return Ok(vec![chosen; disks.len()]);
         }
-        let chosen = vec![chosen; disks.len()];
+        // A disk that had three replicas gets its third back, if the cluster has the hosts for that.
+        let hosts: BTreeSet<_> =
+            PoolView::eligible(&pools).filter(|pool| !pool.is_shared).map(|pool| &pool.node).collect();
+        let hosts = hosts.len().min(INITIAL_REPLICAS_MAX);
+        let as_many_as_before = |disk: &DiskContents| {
+            let before = definition.hardware.pools.get(&disk.name).filter(|_| named.is_empty() && chosen.wanted > 1);
+            PoolChoice { wanted: before.map_or(0, Vec::len).min(hosts).max(chosen.wanted), ..chosen.clone() }
+        };
+        let chosen: Vec<_> = disks.iter().map(as_many_as_before).collect();
         check_room(disks, &chosen, &pools)?;
         Ok(chosen)
     }
 }
 
 /// The pools that each disk had when it was backed up. `None`: not all of them are ready in this cluster.
-fn earlier_pools(definition: &Definition, disks: &[DiskContents], pools: &[PoolView]) -> Option<Vec<Vec<String>>> {
+fn earlier_pools(definition: &Definition, disks: &[DiskContents], pools: &[PoolView]) -> Option<Vec<PoolChoice>> {
     let is_ready = |place: &String| pools.iter().any(|pool| pool.place == *place && pool.state == PoolState::Ready);
     let mut earlier = Vec::new();
     for disk in disks {
@@ -288,7 +317,7 @@ fn earlier_pools(definition: &Definition, disks: &[DiskContents], pools: &[PoolV
         if places.is_empty() || !places.iter().all(is_ready) {
             return None;
         }
-        earlier.push(places.clone());
+        earlier.push(PoolChoice { places: places.clone(), wanted: places.len() });
     }
     Some(earlier)
 }
@@ -415,12 +444,12 @@ fn check_names_and_macs_free(
 
 /// Refuses if a pool lacks space for the data of its disks. `chosen` has the pools of each disk, in the same order. A
 /// pool whose free space is unknown passes.
-fn check_room(disks: &[DiskContents], chosen: &[Vec<String>], pools: &[PoolView]) -> Result<(), ApiError> {
+fn check_room(disks: &[DiskContents], chosen: &[PoolChoice], pools: &[PoolView]) -> Result<(), ApiError> {
     for pool in pools {
         let needed: u64 = disks
             .iter()
             .zip(chosen)
-            .filter(|(_, places)| places.contains(&pool.place))
+            .filter(|(_, choice)| choice.places.contains(&pool.place))
             .map(|(disk, _)| disk.data_bytes)
             .sum();
         if let Some(free) = pool.free_bytes

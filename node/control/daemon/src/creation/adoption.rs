@@ -11,7 +11,7 @@ use pollux_state::{ApplyOutcome, ClusterState, limits::VOLUME_BYTES, volume::Rep
 use super::{NewVolume, NewVolumeSource};
 use crate::{
     services::CreationService,
-    storage::{find_pool, shared_pool_step, wait_for_replicas},
+    storage::{NewReplicas, find_pool, shared_pool_step, wait_for_replicas},
 };
 
 /// The start of the names of the images of any Pollux cluster.
@@ -46,7 +46,12 @@ impl CreationService {
                 return Ok(None);
             }
             // The image may have either name by now, which the gateway finds out.
-            return Ok(Some(NewVolume::new(name, volume.size, vec![record.id], NewVolumeSource::Adopted(image))));
+            return Ok(Some(NewVolume::new(
+                name,
+                volume.size,
+                NewReplicas::exactly(vec![record.id]),
+                NewVolumeSource::Adopted(image),
+            )));
         }
         let inspected = shared_pool_step(self.local.require_volumes()?.inspect_foreign_image(storage, &image)).await;
         let bytes = inspected.map_err(|error| {
@@ -55,7 +60,7 @@ impl CreationService {
         })?;
 
         let size = bytes.checked_next_multiple_of(SECTOR_BYTES.into()).unwrap_or(bytes).max(*VOLUME_BYTES.start());
-        Ok(Some(NewVolume::new(name, size, vec![record.id], NewVolumeSource::Adopted(image))))
+        Ok(Some(NewVolume::new(name, size, NewReplicas::exactly(vec![record.id]), NewVolumeSource::Adopted(image))))
     }
 
     /// Creates the volume, and waits until its gateway has renamed the image.

@@ -17,7 +17,7 @@ use crate::{
     api_errors::{hold_error, refusal_error},
     services::CreationService,
     snapshots::wait_settled,
-    storage::{transfers::convert_error, vm_creation_journal::VmCreationJournal},
+    storage::{NewReplicas, transfers::convert_error, vm_creation_journal::VmCreationJournal},
 };
 
 /// Images that a node copies at a time, which limits their memory (safety rule 20).
@@ -32,7 +32,7 @@ impl NewVolume {
         of: VolumeId,
         name: String,
         size: Option<u64>,
-        pools: Vec<PoolId>,
+        replicas: NewReplicas,
     ) -> Result<Self, ApiError> {
         let least = state.volumes.get(&of).map_or(0, |volume| volume.size);
         let size = size.map_or(least, |size| size.checked_next_multiple_of(SECTOR_BYTES).unwrap_or(size));
@@ -41,7 +41,7 @@ impl NewVolume {
                 "the disk in the image has {least} bytes, more than the {size} that were given"
             )));
         }
-        Ok(Self::new(name, size, pools, NewVolumeSource::Image(of)))
+        Ok(Self::new(name, size, replicas, NewVolumeSource::Image(of)))
     }
 }
 
@@ -53,16 +53,25 @@ impl CreationService {
         volume: &NewVolume,
         journal: &mut VmCreationJournal,
     ) -> Result<VolumeId, ApiError> {
-        if volume.pools.iter().any(|pool| self.cluster.applied().is_shared_pool(*pool)) {
+        if volume.replicas.pools.iter().any(|pool| self.cluster.applied().is_shared_pool(*pool)) {
             return Box::pin(self.copy_image(of, volume, journal)).await;
         }
         // A clone is made within one pool, so each pool first needs its own copy of the image.
-        for pool in &volume.pools {
+        for pool in &volume.replicas.pools {
             Box::pin(self.cache_image(of, *pool, journal)).await?;
         }
-        let clone =
-            ImageCommand::CloneImage { of, name: volume.name.clone(), size: volume.size, pools: volume.pools.clone() };
-        self.volumes.new_volume(clone.into(), journal).await
+        let clone = ImageCommand::CloneImage {
+            of,
+            name: volume.name.clone(),
+            size: volume.size,
+            pools: volume.replicas.pools.clone(),
+        };
+        let data = self.volumes.data_size(of).await;
+        let id = self.volumes.new_volume(clone.into(), journal).await?;
+        // Without reflinks, each pool's node copies the data.
+        self.volumes.reserve_space(id, data).await?;
+        self.volumes.want_replicas(id, &volume.replicas).await?;
+        Ok(id)
     }
 
     /// Waits until the replicas of new volumes exist, some of which are clones.
@@ -94,15 +103,15 @@ impl CreationService {
         volume: &NewVolume,
         journal: &mut VmCreationJournal,
     ) -> Result<VolumeId, ApiError> {
-        let data_max = self.writable_bytes(&volume.pools).await?;
+        self.volumes.check_usable(&volume.replicas.pools).await?;
         let state = self.cluster.applied();
         let serial = state.volumes.get(&of).and_then(|image| image.serial.clone());
         let size = state.volumes.get(&of).map_or(volume.size, |image| image.size);
-        let blank = NewVolume::new(volume.name.clone(), size, volume.pools.clone(), NewVolumeSource::Blank);
+        let blank = NewVolume::new(volume.name.clone(), size, volume.replicas.clone(), NewVolumeSource::Blank);
         let id = self.create_empty(&NewVolume { serial, ..blank }, journal).await?;
 
         let Some((mut image, _slot)) = self.hold_image(of, || Ok(true)).await? else { return Ok(id) };
-        let copied = Box::pin(self.fill_from_image(&mut image, id, data_max)).await;
+        let copied = Box::pin(self.fill_from_image(&mut image, of, id)).await;
         let released = image.release(true).await.map_err(hold_error);
         copied.and(released)?;
 
@@ -173,26 +182,30 @@ impl CreationService {
         pool: PoolId,
         journal: &mut VmCreationJournal,
     ) -> Result<(), ApiError> {
-        let data_max = self.writable_bytes(&[pool]).await?;
+        self.volumes.check_usable(&[pool]).await?;
         let name = format!("image-copy-{:.8}", self.cluster.ids.next_id().to_string());
         let volume = self.volumes.new_volume(Command::CreateVolume { name, size, pools: vec![pool] }, journal).await?;
 
         // A generation above that of the copy's release means that somebody else has used it since.
-        let expect = self.fill_from_image(image, volume, data_max).await?;
+        let expect = self.fill_from_image(image, of, volume).await?;
         self.cluster.propose(ImageCommand::CacheImage { of, volume, expect }.into()).await.map(drop)
     }
 
-    /// Fills a new volume with an image's data. Returns its generation afterwards.
+    /// Fills a new volume with the data of the image's volume `of`. Returns its generation afterwards.
     async fn fill_from_image(
         &self,
         image: &mut HeldIdleVolume,
+        of: VolumeId,
         volume: VolumeId,
-        data_max: u64,
     ) -> Result<pollux_state::id::Generation, ApiError> {
         let mut copy = self.hold_new_volume(volume).await?;
         // The release raises the generation once.
         let generation = copy.generation().next();
-        let copied = pollux_image::copy_disk(image.disk(), copy.disk(), data_max).await.map_err(convert_error);
+        let copying = async {
+            let data_max = self.volumes.reserve_space(volume, self.volumes.data_size(of).await).await?;
+            pollux_image::copy_disk(image.disk(), copy.disk(), data_max).await.map_err(convert_error)
+        };
+        let copied = self.volumes.while_room_lasts(volume, copying).await;
         let released = copy.release(copied.is_ok()).await.map_err(hold_error);
         copied.and(released).map(|()| generation)
     }

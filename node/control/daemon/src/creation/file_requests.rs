@@ -12,7 +12,7 @@ use crate::{
     api_errors::refusal_error,
     services::TransferService,
     storage::{
-        find_pool_ids,
+        NewReplicas,
         transfers::durable_job::PendingJob,
         volume_names::{check_name_free, seed_name},
     },
@@ -26,7 +26,9 @@ impl TransferService {
         request: ImportVolume,
         job: PendingJob,
     ) -> Result<ImportExportJobView, ApiError> {
-        let volume = self.imported_volume(&*self.cluster.current_state().await, name, request).await?;
+        let state = self.cluster.current_state().await;
+        let replicas = self.volumes.new_replicas(&state, &request.pools, None).await?;
+        let volume = self.imported_volume(&state, name, request, replicas).await?;
         // There is no dry run: a refusal of the log is reported as the result of the job.
         self.creation.check_pools(&volume).await?;
 
@@ -49,13 +51,13 @@ impl TransferService {
         let state = self.cluster.current_state().await;
         check_name_free(&state, &vm.name)?;
         let seed_name = seed.as_ref().map(|_| seed_name(&state, &vm.name)).transpose()?;
-        let pools = self.volumes.pools_or_default(&pools, vm.node.as_deref()).await?;
+        let replicas = self.volumes.new_replicas(&state, &pools, vm.node.as_deref()).await?;
 
-        let disk = ImportVolume { format, size_bytes, bytes_max, streamed_bytes, ..whole_file(path, &pools) };
-        let mut volumes = vec![self.imported_volume(&state, &vm.name, disk).await?];
+        let disk = ImportVolume { format, size_bytes, bytes_max, streamed_bytes, ..whole_file(path) };
+        let mut volumes = vec![self.imported_volume(&state, &vm.name, disk, replicas.clone()).await?];
         if let Some((path, name)) = seed.zip(seed_name.as_deref()) {
-            let file = ImportVolume { format: Some(ImageFormat::Raw), ..whole_file(path, &pools) };
-            let mut seed = self.imported_volume(&state, name, file).await?;
+            let file = ImportVolume { format: Some(ImageFormat::Raw), ..whole_file(path) };
+            let mut seed = self.imported_volume(&state, name, file, replicas).await?;
             // The seed is too small to matter, so the job's progress is that of the boot disk.
             if let NewVolumeSource::File(file) = &mut seed.source {
                 file.reports_progress = false;
@@ -75,6 +77,7 @@ impl TransferService {
         state: &ClusterState,
         name: &str,
         request: ImportVolume,
+        replicas: NewReplicas,
     ) -> Result<NewVolume, ApiError> {
         self.cluster.reject_on_witness("write to a volume")?;
         check_name("volume", name).map_err(|refusal| refusal_error(&refusal))?;
@@ -84,25 +87,24 @@ impl TransferService {
                 .hint("an import creates a new volume; choose another name, or delete the old volume first"));
         }
 
-        let pools = find_pool_ids(state, &self.volumes.pools_or_default(&request.pools, None).await?)?;
         if let Some(bytes) = request.streamed_bytes {
             // The client sends this disk later, so only the options and the announced size can be checked.
             check_streamed(&request, bytes)?;
             let size = volume_size(&request, bytes)?;
-            return Ok(NewVolume::new(name.to_owned(), size, pools, NewVolumeSource::Stream { bytes }));
+            return Ok(NewVolume::new(name.to_owned(), size, replicas, NewVolumeSource::Stream { bytes }));
         }
         let file = Box::new(Box::pin(self.creation.open_file(request)).await?);
-        Ok(NewVolume::new(name.to_owned(), file.planned_size()?, pools, NewVolumeSource::File(file)))
+        Ok(NewVolume::new(name.to_owned(), file.planned_size()?, replicas, NewVolumeSource::File(file)))
     }
 }
 
 /// The import of a file with the default of each option.
-pub(super) fn whole_file(path: String, pools: &[String]) -> ImportVolume {
+pub(super) fn whole_file(path: String) -> ImportVolume {
     ImportVolume {
         path,
         format: None,
         changes: Vec::new(),
-        pools: pools.to_vec(),
+        pools: Vec::new(),
         size_bytes: None,
         bytes_max: IMPORT_BYTES_MAX_DEFAULT,
         streamed_bytes: None,

@@ -16,7 +16,7 @@ use pollux_image::{
     UntruncatedImage,
 };
 use pollux_state::{
-    id::PoolId,
+    id::VolumeId,
     limits::{SECTOR_BYTES, VOLUME_BYTES},
     validation::check_size,
 };
@@ -31,7 +31,7 @@ use crate::{
     jobs::{UnpackedFiles, finish_with_uploads},
     services::CreationService,
     storage::{
-        discard_volumes, pools,
+        DataSize, discard_volumes, pools,
         transfers::{COPYING, absolute, convert_error},
         vm_creation_journal::VmCreationJournal,
     },
@@ -176,16 +176,17 @@ impl CreationService {
         let size = file.volume_size(image.size())?;
         // The plan did not know the size of a compressed disk, and the pools' file systems must support it.
         if size != planned.size {
-            pools::check_size(&self.volumes, &planned.pools, size).await?;
+            pools::check_size(&self.volumes, &planned.replicas.pools, size).await?;
         }
         // Finds a truncated image or a wrong checksum before the volume is created.
         let image = image.check_complete().await.map_err(convert_error)?;
 
-        let empty = NewVolume::new(planned.name.clone(), size, planned.pools.clone(), NewVolumeSource::Blank);
+        let empty = NewVolume::new(planned.name.clone(), size, planned.replicas.clone(), NewVolumeSource::Blank);
         let volume = self.create_empty(&NewVolume { serial: planned.serial.clone(), ..empty }, journal).await?;
         let filling = async {
             let mut held = self.hold_new_volume(volume).await?;
-            let filled = self.copy_in(held.disk(), &image, &file.changes, &planned.pools, job).await;
+            let copying = self.copy_in(held.disk(), &image, &file.changes, volume, job);
+            let filled = self.volumes.while_room_lasts(volume, Box::pin(copying)).await;
             // After a failure, the release leaves the volume marked as incomplete, so that no VM gets it.
             let released = held.release(filled.is_ok()).await.map_err(hold_error);
             filled.and(released)
@@ -204,11 +205,13 @@ impl CreationService {
         disk: &mut pollux_volume::Volume,
         image: &UntruncatedImage,
         changes: &[IncrementalImage],
-        pools: &[PoolId],
+        volume: VolumeId,
         job: &CreationJob,
     ) -> Result<(), ApiError> {
         let progress = watch::Sender::new(ImageConvertProgress::default());
-        let limit = self.writable_bytes(pools).await?;
+        let data =
+            changes.iter().map(IncrementalImage::file_bytes).fold(image.estimated_data_bytes(), u64::saturating_add);
+        let limit = self.volumes.reserve_space(volume, DataSize::Estimated(data)).await?;
         let importing = pollux_image::import(image, disk, limit, &progress);
         job.report(&progress, COPYING, importing).await.map_err(convert_error)?;
         if changes.is_empty() {
@@ -218,7 +221,7 @@ impl CreationService {
         // The import ended by comparing. The next phase writes again.
         progress.send_modify(|now| now.comparing = false);
         for file in changes {
-            let limit = self.writable_bytes(pools).await?;
+            let limit = self.volumes.data_max(volume).await;
             let applying = pollux_image::apply(file, disk, limit, &progress);
             job.report(&progress, APPLYING, applying).await.map_err(convert_error)?;
         }

@@ -6,23 +6,22 @@ use pollux_api::{
 };
 use pollux_state::{
     ClusterState,
-    id::PoolId,
-    limits::{CDROM_DRIVES, REPLICAS_MAX, SECTOR_BYTES},
+    limits::{CDROM_DRIVES, SECTOR_BYTES},
 };
 
 use super::{NewVm, NewVolume, NewVolumeSource, file_requests::whole_file};
 use crate::{
     services::TransferService,
-    storage::{find_pool_ids, find_volume, transfers::durable_job::PendingJob, volume_names::check_name_free},
+    storage::{NewReplicas, find_volume, transfers::durable_job::PendingJob, volume_names::check_name_free},
 };
 
 impl NewVolume {
     /// The empty disk that an installer fills.
-    pub(crate) fn for_installer(vm: &CreateVm, disk_bytes: Option<u64>, pools: Vec<PoolId>) -> Self {
+    pub(crate) fn for_installer(vm: &CreateVm, disk_bytes: Option<u64>, replicas: NewReplicas) -> Self {
         let default_size = if vm.windows { WINDOWS_DISK_BYTES_DEFAULT } else { INSTALL_DISK_BYTES_DEFAULT };
         let size = disk_bytes.unwrap_or(default_size);
         let size = size.checked_next_multiple_of(SECTOR_BYTES).unwrap_or(size);
-        Self::new(vm.name.clone(), size, pools, NewVolumeSource::Blank)
+        Self::new(vm.name.clone(), size, replicas, NewVolumeSource::Blank)
     }
 }
 
@@ -48,18 +47,17 @@ impl TransferService {
         // By default, new volumes go next to an existing one that the VM will use.
         let state = self.cluster.current_state().await;
         let existing_volume = vm.volumes.iter().chain(isos.iter().filter(|iso| !is_file(iso))).next();
-        let pool_names = if !pools.is_empty() {
-            pools
-        } else if let Some(volume) = existing_volume {
-            in_sync_pools(&state, volume)?
-        } else {
-            self.volumes.default_pools(&vm).await?
+        let replicas = match existing_volume {
+            Some(volume) if pools.is_empty() => {
+                NewReplicas::beside(&state, find_volume(&state, volume)?, &self.cluster.down_nodes().await)
+            }
+            Some(_) | None => self.volumes.new_replicas(&state, &pools, vm.node.as_deref()).await?,
         };
 
         let mut empty_disk = None;
         if vm.volumes.is_empty() {
             check_name_free(&state, &vm.name)?;
-            empty_disk = Some(NewVolume::for_installer(&vm, disk_bytes, find_pool_ids(&state, &pool_names)?));
+            empty_disk = Some(NewVolume::for_installer(&vm, disk_bytes, replicas.clone()));
             vm.volumes.push(vm.name.clone());
         } else if disk_bytes.is_some() {
             return Err(ApiError::invalid("the VM already has a volume, so no empty one is created")
@@ -76,8 +74,8 @@ impl TransferService {
                 continue;
             }
             let name = free_iso_name(&state, iso, &vm.name, &names);
-            let file = ImportVolume { format: Some(ImageFormat::Iso), ..whole_file(iso.clone(), &pool_names) };
-            volumes.push(self.imported_volume(&state, &name, file).await?);
+            let file = ImportVolume { format: Some(ImageFormat::Iso), ..whole_file(iso.clone()) };
+            volumes.push(self.imported_volume(&state, &name, file, replicas.clone()).await?);
             names.push(name);
         }
         // The installer's ISOs take the first drives.
@@ -96,11 +94,4 @@ fn free_iso_name(state: &ClusterState, iso: &str, vm: &str, earlier_isos: &[Stri
             || matches!(name.strip_prefix(vm), Some("" | "-firmware" | "-tpm"))
     };
     iso_volume_name(iso, |name| is_planned(name) || state.volume_named(name).is_some())
-}
-
-/// The pools in which a volume is in sync.
-fn in_sync_pools(state: &ClusterState, volume: &str) -> Result<Vec<String>, ApiError> {
-    let volume = find_volume(state, volume)?;
-    // An existing volume can have one replica more than a new one may, while one replica replaces another.
-    Ok(volume.in_sync.iter().take(REPLICAS_MAX - 1).map(|replica| state.replica_location(volume, *replica)).collect())
 }

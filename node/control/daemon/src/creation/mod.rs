@@ -23,14 +23,10 @@ mod stream;
 mod vm_clone;
 mod volume_copy;
 
-use pollux_api::{ApiError, ErrorCode, PoolState};
+use pollux_api::ApiError;
 use pollux_disk::{DiskOp, perform};
 use pollux_pools::HeldIdleVolume;
-use pollux_state::{
-    ClusterState, Command, VolumeCommand,
-    id::{PoolId, VolumeId},
-    volume::VolumeHoldPurpose,
-};
+use pollux_state::{ClusterState, Command, VolumeCommand, id::VolumeId, volume::VolumeHoldPurpose};
 
 use self::image_file::FileImport;
 pub(crate) use self::{
@@ -42,11 +38,10 @@ use crate::{
     api_errors::hold_error,
     job_boundary::contain_job,
     services::CreationService,
-    storage::{pools, transfers::convert_error, vm_creation_journal::VmCreationJournal, wait_for_replicas},
+    storage::{
+        NewReplicas, pools, transfers::convert_error, vm_creation_journal::VmCreationJournal, wait_for_replicas,
+    },
 };
-
-/// Share of the free space in the fullest pool that an import may take, in percent.
-const FREE_PERCENT: u64 = 90;
 
 /// The origin of a new volume's content.
 pub(crate) enum NewVolumeSource {
@@ -69,23 +64,23 @@ pub(crate) struct NewVolume {
     pub(crate) name: String,
     /// In bytes. That of a compressed file may grow when it is unpacked.
     pub(crate) size: u64,
-    pub(crate) pools: Vec<PoolId>,
+    pub(crate) replicas: NewReplicas,
     pub(crate) serial: Option<String>,
     pub(crate) source: NewVolumeSource,
 }
 
 impl NewVolume {
-    pub(crate) fn new(name: String, size: u64, pools: Vec<PoolId>, source: NewVolumeSource) -> Self {
-        Self { name, size, pools, serial: None, source }
+    pub(crate) fn new(name: String, size: u64, replicas: NewReplicas, source: NewVolumeSource) -> Self {
+        Self { name, size, replicas, serial: None, source }
     }
 
     /// The command that creates it before anything is copied, which also stands for a clone in a dry run.
     fn create_command(&self) -> Command {
         let name = self.name.clone();
-        if let (NewVolumeSource::Adopted(image), [pool]) = (&self.source, &self.pools[..]) {
+        if let (NewVolumeSource::Adopted(image), [pool]) = (&self.source, &self.replicas.pools[..]) {
             return Command::AdoptImage { name, size: self.size, pool: *pool, image: image.clone() };
         }
-        Command::CreateVolume { name, size: self.size, pools: self.pools.clone() }
+        Command::CreateVolume { name, size: self.size, pools: self.replicas.pools.clone() }
     }
 
     fn set_serial(&self, volume: VolumeId) -> Option<Command> {
@@ -121,10 +116,10 @@ impl CreationService {
 
     /// Refuses a volume that its pools cannot hold, and a copy into a pool that is not ready.
     async fn check_pools(&self, volume: &NewVolume) -> Result<(), ApiError> {
-        pools::check_size(&self.volumes, &volume.pools, volume.size).await?;
+        pools::check_size(&self.volumes, &volume.replicas.pools, volume.size).await?;
         match volume.source {
             NewVolumeSource::File(_) | NewVolumeSource::Stream { .. } => {
-                self.writable_bytes(&volume.pools).await.map(drop)
+                self.volumes.check_usable(&volume.replicas.pools).await
             }
             NewVolumeSource::Blank
             | NewVolumeSource::Image(_)
@@ -206,6 +201,7 @@ impl CreationService {
 
     async fn create_empty(&self, volume: &NewVolume, journal: &mut VmCreationJournal) -> Result<VolumeId, ApiError> {
         let id = self.volumes.new_volume(volume.create_command(), journal).await?;
+        self.volumes.want_replicas(id, &volume.replicas).await?;
         if let Some(set_serial) = volume.set_serial(id) {
             self.cluster.propose(set_serial).await?;
         }
@@ -225,30 +221,5 @@ impl CreationService {
         let written = perform(held.disk(), DiskOp::Write { offset: 0, data: content.into(), durable: true }).await;
         let released = held.release(written.is_ok()).await.map_err(hold_error);
         written.map_err(|error| convert_error(error.into())).and(released)
-    }
-
-    /// The number of bytes that may be written into each of these pools. A copy fails beyond that, instead of filling
-    /// pools that running VMs need.
-    async fn writable_bytes(&self, pool_ids: &[PoolId]) -> Result<u64, ApiError> {
-        let pools = self.volumes.pools().await?;
-        let state = self.cluster.applied();
-        let mut limit = u64::MAX;
-        for id in pool_ids {
-            let place = &state.pool_location(*id);
-            let pool = pools.iter().find(|pool| pool.place == *place);
-            // Ceph does not report its space without a manager.
-            let free =
-                pool.filter(|pool| pool.state == PoolState::Ready).map(|pool| pool.free_bytes.unwrap_or(u64::MAX));
-            let free = free.ok_or_else(|| {
-                let reason =
-                    pool.and_then(|pool| pool.why.clone()).unwrap_or_else(|| "it does not exist any more".to_owned());
-                ApiError::new(ErrorCode::PoolUnavailable, format!("pool {place} cannot be used now: {reason}"))
-                    .pool(place)
-                    .hint("see `pollux pool list`")
-            })?;
-            // Every replica gets all the data, so the fullest pool decides. A margin stays free for running VMs.
-            limit = limit.min(free / 100 * FREE_PERCENT);
-        }
-        Ok(limit)
     }
 }

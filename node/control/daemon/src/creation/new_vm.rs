@@ -74,6 +74,7 @@ impl CreationService {
         let mut request = plan.new.request.clone();
         for volume in &plan.validated.nvram {
             let id = self.volumes.new_volume(volume.create(), journal).await?;
+            self.volumes.want_replicas(id, &volume.replicas).await?;
             if volume.kind != FIRMWARE {
                 request.tpm_state = Some(volume.name.clone());
                 continue;

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use futures::TryFutureExt as _;
 use pollux_api::{ApiError, ErrorCode};
 use pollux_image::{DiskDigest, DiskStreamError, ImageConvertProgress, receive_disk, verify_received};
 use pollux_pools::HeldIdleVolume;
@@ -52,12 +53,14 @@ impl CreationService {
         let writing = async {
             for &(volume, disk_bytes) in volumes {
                 let id = self.create_empty(volume, journal).await?;
-                let data_max = self.writable_bytes(&volume.pools).await?;
+                // The client does not know how much of a thin disk is data, so nothing can be reserved.
+                let data_max = self.volumes.data_max(id).await;
                 let mut hold = self.hold_new_volume(id).await?;
-                let digest = receive_disk(&mut stream, (hold.disk(), disk_bytes), data_max, &progress).await;
+                let receiving = receive_disk(&mut stream, (hold.disk(), disk_bytes), data_max, &progress);
+                let digest = self.volumes.while_room_lasts(id, receiving.map_err(stream_error)).await;
                 // The volume must be released even if its transfer has failed.
                 held.push((hold, digest.as_ref().copied().unwrap_or_default()));
-                digest.map_err(stream_error)?;
+                digest?;
             }
             Ok(())
         };

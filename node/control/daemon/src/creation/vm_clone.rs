@@ -26,7 +26,7 @@ use crate::{
     services::TransferService,
     snapshots::{consistent_parts, resolve_target},
     storage::{
-        find_pool_ids, transfers::durable_job::PendingJob, vm_creation_journal::VmCreationJournal,
+        PoolChoice, transfers::durable_job::PendingJob, vm_creation_journal::VmCreationJournal,
         volume_names::check_volume_name_length,
     },
     vms::clone_identity::never_booted,
@@ -62,23 +62,25 @@ fn current_pools(volume: &Volume) -> impl Iterator<Item = PoolId> {
 }
 
 /// The pools of the original's working replicas, and others in place of those that it lacks.
-fn pools_like(state: &ClusterState, pools: &[PoolView], original: &Volume) -> Vec<String> {
+fn pools_like(state: &ClusterState, pools: &[PoolView], original: &Volume) -> PoolChoice {
     let wanted = state.wanted_replicas(original).min(INITIAL_REPLICAS_MAX);
     let ready = |place: String| pools.iter().find(|pool| pool.place == place && pool.state == PoolState::Ready);
     let working = current_pools(original).filter_map(|pool| ready(state.pool_location(pool)));
     let mut chosen: Vec<_> = working.take(INITIAL_REPLICAS_MAX).collect();
     while chosen.len() < wanted
-        && let Some(next) = PoolView::best_beside(pools, &chosen)
+        && let Some(next) = PoolView::best_beside(PoolView::eligible(pools), &chosen)
     {
         chosen.push(next);
     }
-    chosen.into_iter().map(|pool| pool.place.clone()).collect()
+    // A replica in a shared pool is all that a volume needs.
+    let wanted = if chosen.iter().any(|pool| pool.is_shared) { chosen.len() } else { wanted };
+    PoolChoice { places: chosen.into_iter().map(|pool| pool.place.clone()).collect(), wanted }
 }
 
 /// True if the new volume is to have its replicas exactly where the original has those that are in sync.
 fn has_same_pools(original: &Volume, new: &NewVolume) -> bool {
     let in_sync = original.in_sync.iter().filter_map(|id| original.replicas.get(id));
-    in_sync.map(|replica| &replica.pool).take(INITIAL_REPLICAS_MAX).eq(&new.pools)
+    in_sync.map(|replica| &replica.pool).take(INITIAL_REPLICAS_MAX).eq(&new.replicas.pools)
 }
 
 fn new_volume(
@@ -87,17 +89,17 @@ fn new_volume(
     vm: &Vm,
     original: &Volume,
     request: &CloneVm,
+    named: Option<&PoolChoice>,
 ) -> Result<NewVolume, ApiError> {
     let name = derived_volume_name(&original.name, &vm.spec.name, &request.to);
     check_volume_name_length(&request.to, &name)?;
-    let pools = if request.pools.is_empty() {
-        find_pool_ids(state, &pools_like(state, pools, original))?
-    } else {
-        find_pool_ids(state, &request.pools)?
+    let replicas = match named {
+        Some(choice) => choice.resolve(state)?,
+        None => pools_like(state, pools, original).resolve(state)?,
     };
     // The guest's fstab may name its disks by their serial numbers.
     let serial = Some(original.serial());
-    Ok(NewVolume { serial, ..NewVolume::new(name, original.size, pools, NewVolumeSource::Blank) })
+    Ok(NewVolume { serial, ..NewVolume::new(name, original.size, replicas, NewVolumeSource::Blank) })
 }
 
 impl TransferService {
@@ -142,7 +144,10 @@ impl TransferService {
         self.snapshots.check_vm_clonable(&state, vm, &request.to)?;
         let originals = volumes_to_clone(&state, vm);
         let pools = self.volumes.pools().await?;
-        let volumes = originals.iter().map(|original| new_volume(&state, &pools, vm, original, &request));
+        let named =
+            if request.pools.is_empty() { None } else { Some(self.volumes.choose_pools(&request.pools, None).await?) };
+        let volumes =
+            originals.iter().map(|original| new_volume(&state, &pools, vm, original, &request, named.as_ref()));
         let volumes = volumes.collect::<Result<Vec<_>, _>>()?;
 
         // A refusal of the VM, such as a quota's, must not come after hours of copying.

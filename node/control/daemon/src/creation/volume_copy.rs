@@ -15,7 +15,7 @@ use pollux_disk::{BlockBackend as _, DiskError, ReadSegment};
 use pollux_image::{DiskCopyWriter, DiskDigest, ImageConvertError, ImageConvertProgress, data_pieces, verify_received};
 use pollux_pools::HeldIdleVolume;
 use pollux_state::{
-    id::{PoolId, VolumeId},
+    id::VolumeId,
     vm::Vm,
     volume::{Volume, VolumeHoldPurpose},
 };
@@ -48,7 +48,7 @@ enum Source<'a> {
 /// A new volume.
 struct Target {
     hold: HeldIdleVolume,
-    pools: Vec<PoolId>,
+    id: VolumeId,
 }
 
 type Progress = watch::Sender<ImageConvertProgress>;
@@ -78,9 +78,10 @@ impl CreationService {
         let mut created = Vec::new();
         let mut targets = Vec::new();
         let copying = async {
-            for (_, volume) in volumes {
+            for (original, volume) in volumes {
                 let id = self.create_empty(volume, journal).await?;
-                targets.push(Target { hold: self.hold_new_volume(id).await?, pools: volume.pools.clone() });
+                targets.push(Target { hold: self.hold_new_volume(id).await?, id });
+                self.volumes.reserve_space(id, self.volumes.data_size(*original).await).await?;
                 created.push(id);
             }
 
@@ -194,7 +195,9 @@ impl CreationService {
     ) -> Result<Vec<DiskDigest>, ApiError> {
         let mut digests = Vec::new();
         for (source, target) in sources.into_iter().zip(targets) {
-            digests.push(Box::pin(self.copy_volume(source, target, progress)).await?);
+            let id = target.id;
+            digests
+                .push(self.volumes.while_room_lasts(id, Box::pin(self.copy_volume(source, target, progress))).await?);
         }
         Ok(digests)
     }
@@ -208,7 +211,7 @@ impl CreationService {
         let bandwidth = self.local.require_volumes()?.bulk_bandwidth();
         let size = target.hold.disk().size();
         // Only now, since the VM's other volumes may have gone into the same pools.
-        let mut writer = DiskCopyWriter::new(self.writable_bytes(&target.pools).await?);
+        let mut writer = DiskCopyWriter::new(self.volumes.data_max(target.id).await);
         for start in (0..size).step_by(READ_BYTES as usize) {
             let end = size.min(start + u64::from(READ_BYTES));
             let segments = source.read(start..end).await?;

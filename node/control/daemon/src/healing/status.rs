@@ -10,11 +10,9 @@ use pollux_healing::{
 };
 use pollux_state::{
     ClusterState,
-    feature_level::HEALING_SINCE,
     id::{NodeId, VmId, VolumeId},
     operation::{Operation, OperationKind},
     placement::{RackRisk, VmScheduler},
-    settings::RebuildPolicy,
     volume::Volume,
 };
 
@@ -139,7 +137,7 @@ fn blocked_rebuilds(state: &ClusterState, waiting: &BTreeMap<VolumeId, RebuildWa
                  with `pollux volume replica remove` or `pollux volume set --replicas`"
             }
             RebuildBlocker::Mismatch => {
-                "remove the replica that is wrong, or run `pollux volume verify VOLUME --repair`"
+                "run `pollux volume verify VOLUME`, which shows the differences and how to repair them"
             }
             RebuildBlocker::TooManyReplicas => {
                 "remove the lost replica: `pollux volume replica remove VOLUME NODE:POOL`"
@@ -184,20 +182,7 @@ pub(crate) fn racks(state: &ClusterState, down: &BTreeSet<NodeId>, voters: &BTre
 
 /// Risks that the cluster does not remove by itself.
 pub(crate) fn notes(state: &ClusterState, down: &BTreeSet<NodeId>) -> Vec<String> {
-    rebuilds_unset_note(state).into_iter().chain(single_copy_snapshots_note(state, down)).collect()
-}
-
-/// Suggests automatic rebuilds if a volume has several replicas, and the admin has neither enabled nor disabled them.
-fn rebuilds_unset_note(state: &ClusterState) -> Option<String> {
-    // Below that level, some nodes do not support the setting.
-    let is_unset = state.level >= HEALING_SINCE && state.settings.rebuild == RebuildPolicy::Unset;
-    let is_mirrored = |volume: &Volume| state.wanted_replicas(volume) > 1;
-    if !is_unset || !state.volumes.values().any(is_mirrored) {
-        return None;
-    }
-    let note = "lost replicas are not rebuilt automatically. Turn that on with `pollux cluster set --rebuild-after \
-                10m`, or dismiss this note with `--rebuild-after off`";
-    Some(note.to_owned())
+    single_copy_snapshots_note(state, down).into_iter().collect()
 }
 
 /// Names the mirrored volumes with a snapshot that has only one usable copy.

@@ -6,14 +6,14 @@ use pollux_cloud_init::{
     seed::{CloudInitSeed, check_hostname, normalize_user_data},
     static_addresses::network_config,
 };
-use pollux_state::{ClusterState, id::PoolId, image::Image, vm::DiskRole};
+use pollux_state::{ClusterState, image::Image, vm::DiskRole};
 
 use super::{find_image, view};
 use crate::{
     creation::{CreationJob, NewVm, NewVolume, NewVolumeSource, PlannedVm},
     services::ImageService,
     storage::{
-        find_pool_ids,
+        NewReplicas,
         volume_names::{check_name_free, disk_name, seed_name},
     },
     vms::{device_resolution::parse_mac, revisions_and_dry_runs::plan},
@@ -51,14 +51,14 @@ impl ImageService {
         check_name_free(state, &vm.name)?;
         // This chooses a host if the request names none. The default pools depend on it.
         self.vms.spread_over_hosts(state, &mut vm, &request.pools).await?;
-        let pools = find_pool_ids(state, &self.volumes.pools_or_default(&request.pools, vm.node.as_deref()).await?)?;
+        let replicas = self.volumes.new_replicas(state, &request.pools, vm.node.as_deref()).await?;
 
-        let (mut disks, others) = image_volumes(state, image, &mut vm, request.disk_bytes, &pools)?;
+        let (mut disks, others) = image_volumes(state, image, &mut vm, request.disk_bytes, &replicas)?;
         if let Some(settings) = request.cloud_init {
             self.cluster.reject_on_witness("write a cloud-init disk")?;
             let name = seed_name(state, &vm.name)?;
             let content = self.build_seed(&mut vm, settings)?;
-            disks.push(NewVolume::new(name, DISK_BYTES as u64, pools, NewVolumeSource::Seed(content)));
+            disks.push(NewVolume::new(name, DISK_BYTES as u64, replicas, NewVolumeSource::Seed(content)));
         }
         // The image's disks come first, because the VM boots from its first volume.
         vm.volumes.splice(..0, disks.iter().map(|disk| disk.name.clone()));
@@ -108,9 +108,9 @@ fn image_volumes(
     image: &Image,
     vm: &mut CreateVm,
     disk_bytes: Option<u64>,
-    pools: &[PoolId],
+    replicas: &NewReplicas,
 ) -> Result<(Vec<NewVolume>, Vec<NewVolume>), ApiError> {
-    let clone = |of, name, size| NewVolume::clone_of(state, of, name, size, pools.to_vec());
+    let clone = |of, name, size| NewVolume::clone_of(state, of, name, size, replicas.clone());
     // Secure Boot keys go only into new UEFI variables (ADR 0043), so the template's variables are kept only if the VM
     // has the same Secure Boot setting.
     let keeps_variables = vm.firmware() == Firmware::Uefi
@@ -127,7 +127,7 @@ fn image_volumes(
             }
             DiskRole::Iso(_) => {
                 // An ISO holds an installer, so the VM also gets an empty disk to install to.
-                disks.push(NewVolume::for_installer(vm, disk_bytes, pools.to_vec()));
+                disks.push(NewVolume::for_installer(vm, disk_bytes, replicas.clone()));
 
                 let name = format!("{}-iso", vm.name);
                 others.push(clone(disk.volume, name.clone(), None)?);

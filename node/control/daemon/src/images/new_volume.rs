@@ -1,16 +1,12 @@
 //! The request for a volume from an image.
 
 use pollux_api::{ApiError, VolumeFromImage, VolumeView};
-use pollux_state::{
-    ClusterState,
-    id::{PoolId, VolumeId},
-};
 
 use super::find_image;
 use crate::{
     creation::{CreationJob, NewVolume},
     services::ImageService,
-    storage::find_pool_ids,
+    storage::NewReplicas,
 };
 
 impl ImageService {
@@ -26,12 +22,14 @@ impl ImageService {
             return Err(ApiError::invalid(format!("image {image} has several volumes")).hint(hint));
         };
 
-        let pools = if request.pools.is_empty() {
-            default_pools(&state, disk.volume)
-        } else {
-            find_pool_ids(&state, &request.pools)?
+        let replicas = match state.volumes.get(&disk.volume) {
+            Some(image) if request.pools.is_empty() => {
+                NewReplicas::beside(&state, image, &self.cluster.down_nodes().await).at_most_default()
+            }
+            Some(_) | None => self.volumes.new_replicas(&state, &request.pools, None).await?,
         };
-        let volumes = vec![NewVolume::clone_of(&state, disk.volume, request.name.clone(), request.size_bytes, pools)?];
+        let volumes =
+            vec![NewVolume::clone_of(&state, disk.volume, request.name.clone(), request.size_bytes, replicas)?];
         self.creation.plan_volumes(&state, &volumes).await?;
 
         let creation = self.creation.clone();
@@ -39,10 +37,4 @@ impl ImageService {
         self.creation.run_detached(Box::pin(creating)).await?;
         self.volumes.volume(&request.name).await
     }
-}
-
-/// The pools of up to two in-sync replicas of an image's volume.
-fn default_pools(state: &ClusterState, image: VolumeId) -> Vec<PoolId> {
-    let Some(image) = state.volumes.get(&image) else { return Vec::new() };
-    image.in_sync.iter().take(2).map(|id| image.replicas[id].pool).collect()
 }

@@ -146,8 +146,12 @@ rpcs! {
     Volumes(volumes: Vec<VolumeId>) -> Vec<Option<LiveVolumeStatus>>, RPC_MS_MAX, Again, Local;
     /// Adds a directory as a pool, under the proposal ID `op`. Returns the pool and the log index of the change.
     AddPool(op: OpId, name: String, path: String) -> Result<(PoolId, u64), ApiError>, ADD_POOL_MS_MAX, Again, Recent;
-    /// Starts verification `op` of a volume's replicas, optionally repairing differences.
+    /// The same for a directory that may be in memory.
+    AddUnsafePool(op: OpId, name: String, path: String) -> Result<(PoolId, u64), ApiError>, ADD_POOL_MS_MAX, Again, Recent;
+    /// Starts verification `op` of a volume's replicas, optionally repairing differences by a majority.
     Verify(op: OpId, volume: VolumeId, repair: bool) -> Result<VerificationView, ApiError>, RPC_MS_MAX, Again, Recent;
+    /// The same, with the replica that is right where there is no majority.
+    RepairFrom(op: OpId, volume: VolumeId, source: ReplicaId) -> Result<VerificationView, ApiError>, RPC_MS_MAX, Again, Recent;
     /// The progress of a verification.
     Verification(op: OpId) -> Option<VerificationView>, RPC_MS_MAX, Again, Local;
     /// The results of the node's replica comparisons.

@@ -9,15 +9,17 @@ use std::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use pollux_agent::VmNetworkWarnings;
-use pollux_api::{ApiError, CloneVm, ErrorCode, FaultView, ImportExportJobView, VerificationView};
+use pollux_api::{AddPool, ApiError, CloneVm, ErrorCode, FaultView, ImportExportJobView, VerificationView};
 use pollux_http::caller;
 use pollux_link::{PeerAddress, QuicEndpoint, RpcCallError, TrafficClass};
 use pollux_replication::ConsoleLog;
+use pollux_state::feature_level::UNSAFE_POOLS_SINCE;
 use pollux_state::{
     feature_level::UPLINK_CHECK_SINCE,
     id::{NodeId, PoolId, VmId, VolumeId},
     vm::{HotpluggableDevice, VmSpec},
 };
+use pollux_volume::ReplicaRepair;
 use pollux_wire::{
     cbor_record,
     limits::EncodedSizeLimit,
@@ -187,7 +189,8 @@ impl PeerClient {
     }
 
     /// Adds a directory of `node` as a pool. Returns the pool and the log index of the change.
-    pub(crate) async fn add_pool(&self, node: NodeId, name: String, path: String) -> Result<(PoolId, u64), ApiError> {
+    pub(crate) async fn add_pool(&self, node: NodeId, request: AddPool) -> Result<(PoolId, u64), ApiError> {
+        let AddPool { name, path, allow_unsafe_storage, .. } = request;
         let hints = RpcNoResponseErrorTexts {
             what: &format!("add pool {}:{name}", self.cluster.name_of(node)),
             if_unreachable: "a pool can only be added by its own node; check with `pollux node list` that the node is \
@@ -195,7 +198,11 @@ impl PeerClient {
             if_no_response: "check with `pollux pool list` whether the pool exists; repeating the request does no harm",
         };
         // The proposal ID is chosen here, so that a retried RPC adds the pool only once.
-        self.execute(node, ask::AddPool(self.cluster.ids.next_id(), name, path), hints).await?
+        let op = self.cluster.ids.next_id();
+        if allow_unsafe_storage && self.cluster.applied().has_level(node, UNSAFE_POOLS_SINCE) {
+            return self.execute(node, ask::AddUnsafePool(op, name, path), hints).await?;
+        }
+        self.execute(node, ask::AddPool(op, name, path), hints).await?
     }
 
     /// Has `node` compare the replicas of a volume.
@@ -203,7 +210,7 @@ impl PeerClient {
         &self,
         node: NodeId,
         volume: VolumeId,
-        repair: bool,
+        repair: ReplicaRepair,
     ) -> Result<VerificationView, ApiError> {
         let hints = RpcNoResponseErrorTexts {
             what: "compare the replicas",
@@ -212,7 +219,12 @@ impl PeerClient {
             if_no_response: "repeat the request; it is refused if the comparison is already running",
         };
         // The ID is chosen here, so that a retried RPC names the same comparison.
-        self.execute(node, ask::Verify(self.cluster.ids.next_id(), volume, repair), hints).await?
+        let op = self.cluster.ids.next_id();
+        match repair {
+            ReplicaRepair::Off => self.execute(node, ask::Verify(op, volume, false), hints).await?,
+            ReplicaRepair::Majority => self.execute(node, ask::Verify(op, volume, true), hints).await?,
+            ReplicaRepair::From(source) => self.execute(node, ask::RepairFrom(op, volume, source), hints).await?,
+        }
     }
 
     /// Has `node` notify a guest that its volume has grown.

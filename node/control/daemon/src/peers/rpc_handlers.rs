@@ -14,6 +14,7 @@ use pollux_pools::NodeStorage;
 use pollux_replication::{ConsoleLog, lockstep_forecast::EpochForecast};
 use pollux_state::id::{NodeId, VmId, VolumeId};
 use pollux_vm::convergence::MigrationForecastSample;
+use pollux_volume::ReplicaRepair;
 use pollux_wire::{
     cbor_record,
     limits::EncodedSizeLimit,
@@ -156,10 +157,18 @@ async fn dispatch(daemon: &Daemon, rpc: RpcRequest) -> Result<Bytes, RemoteError
             &volumes.into_iter().map(|id| storage::local_volume_status(&daemon.local, id)).collect(),
         ),
         RpcRequest::AddPool(op, name, path) => {
-            json::<ask::AddPool>(&storage::add_local_pool(&daemon.volumes, op, name, path).await)
+            json::<ask::AddPool>(&storage::add_local_pool(&daemon.volumes, op, name, path, false).await)
         }
-        RpcRequest::Verify(op, volume, repair) => {
+        RpcRequest::AddUnsafePool(op, name, path) => {
+            json::<ask::AddUnsafePool>(&storage::add_local_pool(&daemon.volumes, op, name, path, true).await)
+        }
+        RpcRequest::Verify(op, volume, repairs) => {
+            let repair = if repairs { ReplicaRepair::Majority } else { ReplicaRepair::Off };
             json::<ask::Verify>(&storage::start_local_verification(&daemon.volumes, op, volume, repair))
+        }
+        RpcRequest::RepairFrom(op, volume, source) => {
+            let repair = ReplicaRepair::From(source);
+            json::<ask::RepairFrom>(&storage::start_local_verification(&daemon.volumes, op, volume, repair))
         }
         RpcRequest::Verification(op) => json::<ask::Verification>(&daemon.volumes.verifications.find(op)),
         RpcRequest::ComparisonResults => json::<ask::ComparisonResults>(

@@ -117,6 +117,9 @@ async fn plan_volumes(
     if !plan.migrations.is_empty() {
         let usage = usage(peers, state, to, &plan.migrations).await;
         plan.check_space(state, &usage, options.is_automatic);
+        if options.pool.is_none() {
+            plan.check_durability(state, &usage);
+        }
     }
     plan
 }
@@ -148,6 +151,23 @@ fn unfinished_copies(state: &ClusterState, pool: PoolId) -> impl Iterator<Item =
 }
 
 impl StorageMigrationPlan {
+    /// Only a user moves a replica from a disk into a pool in memory.
+    fn check_durability(&mut self, state: &ClusterState, usage: &[PoolUsage]) {
+        let is_in_memory = |pool: PoolId| {
+            usage.iter().any(|usage| usage.pool == pool && usage.space.as_ref().is_ok_and(|space| space.in_memory))
+        };
+        let leaves_disk = |migration: &&VolumeMigratingWithVm| {
+            let mut replicas =
+                state.volumes.get(&migration.volume).into_iter().flat_map(|volume| volume.replicas.values());
+            is_in_memory(migration.pool) && !replicas.any(|replica| is_in_memory(replica.pool))
+        };
+        if let Some(migration) = self.migrations.iter().find(leaves_disk) {
+            let place = state.pool_location(migration.pool);
+            let reason = format!("its volumes would go to {place}, which is in memory; choose a pool with --pool");
+            self.blockers.push(Blocker::new("storage", reason));
+        }
+    }
+
     /// Determines the amount of data to copy, and checks the free space for it.
     fn check_space(&mut self, state: &ClusterState, usage: &[PoolUsage], is_automatic: bool) {
         let spaces = usage.iter().filter_map(|usage| usage.space.as_ref().ok());
@@ -174,7 +194,9 @@ impl StorageMigrationPlan {
             let unwritten = |(volume, replica): (&Volume, _)| {
                 occupied(volume.authoritative_replica).saturating_sub(occupied(replica))
             };
-            let reserved: u64 = unfinished_copies(state, pool).map(unwritten).sum();
+            let shares_clones = matches!(reported, Some(Ok(space)) if space.supports_snapshots);
+            let reserved = unfinished_copies(state, pool).map(unwritten).sum::<u64>()
+                + state.reserved_bytes(pool, None, shares_clones, |replica| taken.get(&replica).copied());
 
             let reason = match reported {
                 Some(Ok(space)) if space.free.saturating_sub(reserved) < bytes => {

@@ -4,7 +4,6 @@
 //! ([`pools`]), and replica status from the node that uses the volume.
 
 mod abandon_lost_data;
-mod default_pools;
 mod guest_resize_notification;
 mod job_created_volumes;
 mod live_status;
@@ -12,6 +11,7 @@ mod low_space_warnings;
 mod metrics_collector;
 mod migration_plan;
 pub(crate) mod nvram;
+mod pool_choice;
 mod pool_removal;
 pub(crate) mod pools;
 mod problems;
@@ -19,6 +19,7 @@ mod scrub_results;
 mod shared_pool_reports;
 mod shared_pool_urls;
 mod shared_pools;
+mod space_reservations;
 pub(crate) mod transfers;
 mod verify;
 pub(crate) mod views;
@@ -54,11 +55,13 @@ pub(crate) use live_status::local_volume_status;
 pub(crate) use low_space_warnings::{capacity_problems, failed_pool_problems, pool_problems_of_vm, space_by_pool};
 pub(crate) use metrics_collector::collect_metrics;
 pub(crate) use migration_plan::{StorageMigrationOptions, plan, plan_for_secondary};
+pub(crate) use pool_choice::{NewReplicas, PoolChoice};
 pub(crate) use pools::{add_local_pool, local_usage, shared_usage, usage_on};
 pub(crate) use problems::{PoolReports, volume_problem, volume_problems};
 pub(crate) use scrub_results::{LatestComparisons, scrub_problems};
 pub(crate) use shared_pool_reports::report_shared_pools;
 pub(crate) use shared_pools::{HostPoolKeys, SharedPoolReports, step as shared_pool_step, take_over_fence_test};
+pub(crate) use space_reservations::DataSize;
 pub(crate) use transfers::vm_creation_journal;
 pub(crate) use verify::start_local_verification;
 
@@ -95,7 +98,7 @@ impl VolumeService {
         };
         let place = format!("{}:{}", state.node_name(node), request.name);
 
-        let added = self.peers.add_pool(node, request.name, request.path).await;
+        let added = self.peers.add_pool(node, request).await;
         let (id, index) = added.map_err(|error| error.pool(&place))?;
         // The pool's own node has proposed it, so this one may not have applied the entry yet.
         self.cluster.wait_applied(index).await.map_err(|error| error.pool(&place))?;
@@ -119,8 +122,8 @@ impl VolumeService {
     }
 
     pub(crate) async fn create_volume(&self, request: CreateVolume) -> Result<VolumeView, ApiError> {
-        let pools = self.pools_or_default(&request.pools, None).await?;
-        let pools = find_pool_ids(&*self.cluster.current_state().await, &pools)?;
+        let replicas = self.new_replicas(&*self.cluster.current_state().await, &request.pools, None).await?;
+        let pools = replicas.pools.clone();
         let name = request.name.clone();
         let size = request.size_bytes;
         // The file system of each pool must support a file of this size. Free space is not checked.
@@ -131,6 +134,7 @@ impl VolumeService {
             .await
             .map_err(|error| error.volume(&request.name))?;
         let id = find_volume(&self.cluster.applied(), &request.name)?.id;
+        self.want_replicas(id, &replicas).await?;
         self.set_managed_by(id, &request.managed_by).await?;
         self.volume(&request.name).await
     }

@@ -4,13 +4,12 @@
 use pollux_api::{ApiError, CreateVm, ErrorCode, Firmware};
 use pollux_state::{
     ApplyOutcome, ClusterState, Command,
-    id::{PoolId, ReplicaId, VolumeId},
+    id::VolumeId,
     validation::check_name,
     vm::{AttachedDisk, DiskRole, VmSpec},
-    volume::Volume,
 };
 
-use super::{discard_volumes, volume_names::check_volume_name_length};
+use super::{NewReplicas, discard_volumes, volume_names::check_volume_name_length};
 use crate::{cluster_handle::DownNodes, services::VolumeService};
 
 /// Size of such a volume, in bytes: the smallest that a volume can have, and twice the size of the variables.
@@ -42,7 +41,7 @@ pub(crate) const TPM: NvramKind =
 pub(crate) struct PlannedNvramVolume {
     pub(crate) kind: NvramKind,
     pub(crate) name: String,
-    pools: Vec<PoolId>,
+    pub(crate) replicas: NewReplicas,
 }
 
 impl PlannedNvramVolume {
@@ -105,7 +104,7 @@ impl PlannedNvramVolume {
         }
         check_name(&format!("the volume for {content}"), &name)
             .map_err(|refusal| ApiError::invalid(refusal.to_string()).vm(&vm.name).hint(todo))?;
-        Ok(Self { kind, name, pools: colocated_pools(state, first, down) })
+        Ok(Self { kind, name, replicas: NewReplicas::beside(state, first, down) })
     }
 
     /// The volume as a VM's disk, if it exists in `state`.
@@ -116,7 +115,7 @@ impl PlannedNvramVolume {
 
     /// The command that creates it.
     pub(crate) fn create(&self) -> Command {
-        Command::CreateVolume { name: self.name.clone(), size: NVRAM_VOLUME_BYTES, pools: self.pools.clone() }
+        Command::CreateVolume { name: self.name.clone(), size: NVRAM_VOLUME_BYTES, pools: self.replicas.pools.clone() }
     }
 }
 
@@ -149,7 +148,10 @@ impl VolumeService {
         let mut created = Vec::new();
         let proposed = async {
             for volume in nvram {
-                created.push(self.create_nvram(volume).await?);
+                let disk = self.create_nvram(volume).await?;
+                let id = disk.volume;
+                created.push(disk);
+                self.want_replicas(id, &volume.replicas).await?;
             }
             self.cluster.propose(command(created.clone())).await
         };
@@ -221,19 +223,4 @@ pub(crate) fn with_nvram(spec: &VmSpec, kinds: impl IntoIterator<Item = NvramKin
     let ids = (0..=u64::MAX).rev().map(VolumeId);
     spec.disks.extend(kinds.into_iter().zip(ids).map(|(kind, volume)| AttachedDisk { volume, role: kind.role }));
     spec
-}
-
-/// Chooses the pools for a volume that belongs next to the in-sync replicas of `volume`. A replica that is behind, or
-/// whose host is down, would make the VM wait.
-fn colocated_pools(state: &ClusterState, volume: &Volume, down: &DownNodes) -> Vec<PoolId> {
-    let pool_of = |id: &ReplicaId| volume.replicas.get(id).map(|replica| replica.pool);
-    let is_up = |pool: &PoolId| state.pools.get(pool).is_some_and(|pool| pool.is_up(down));
-    let in_sync: Vec<PoolId> = volume.in_sync.iter().filter_map(pool_of).collect();
-    let reachable: Vec<PoolId> = in_sync.iter().copied().filter(is_up).collect();
-
-    // If all of these hosts are down, the VM has to wait for them anyway.
-    let mut pools = if reachable.is_empty() { in_sync } else { reachable };
-    // An existing volume can have one replica more than a new one may, while one replica replaces another.
-    pools.truncate(pollux_state::limits::REPLICAS_MAX - 1);
-    pools
 }

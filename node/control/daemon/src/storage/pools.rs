@@ -80,6 +80,7 @@ pub(crate) async fn add_local_pool(
     op: OpId,
     name: String,
     path: String,
+    allows_memory: bool,
 ) -> Result<(PoolId, u64), ApiError> {
     let volumes = service.local.wait_for_volumes().await?.clone();
 
@@ -91,7 +92,7 @@ pub(crate) async fn add_local_pool(
     // Checked before the directory is touched: if the pool were rejected, its marker would block the next attempt.
     check(&state, service.cluster.identity.node(), &name, &path)?;
 
-    let claimed = claim_directory(volumes.clone(), name.clone(), &path).await?;
+    let claimed = claim_directory(volumes.clone(), name.clone(), &path, allows_memory).await?;
     let command = match claimed.map_err(|fault| pool_error(&state, &fault))? {
         // The directory already has a pool's marker, so this node takes that pool over with its replicas.
         Some(pool) => Command::AdoptPool { pool, path },
@@ -116,11 +117,12 @@ async fn claim_directory(
     volumes: NodeStorage,
     name: String,
     path: &str,
+    allows_memory: bool,
 ) -> Result<Result<Option<PoolId>, PoolOpenError>, ApiError> {
     let (sender, reply) = oneshot::channel();
     let directory = PathBuf::from(path);
     tokio::task::spawn_blocking(move || {
-        let claimed = volumes.claim_pool(&name, &directory);
+        let claimed = volumes.claim_pool(&name, &directory, allows_memory);
         if let Err(Ok(_)) = sender.send(claimed) {
             // The storage hung, and the caller no longer waits.
             volumes.unclaim_pool(&name);
@@ -171,6 +173,8 @@ fn pool_error(state: &ClusterState, fault: &PoolOpenError) -> ApiError {
         PoolOpenError::InsideMountDir { .. } => {
             ApiError::new(ErrorCode::InvalidPath, message).hint("use another directory, or give the device itself")
         }
+        PoolOpenError::InMemory(_) => ApiError::new(ErrorCode::DataLossRisk, message)
+            .hint("use a directory on a disk; for data that may be lost, add --allow-unsafe-storage"),
         PoolOpenError::Pool(PoolDirectoryError::NoHoles { .. }) => ApiError::new(ErrorCode::HostIncompatible, message),
         PoolOpenError::Taken { name, .. } => ApiError::new(ErrorCode::PoolInUse, message).hint(format!(
             "to take over the pool of a host that is down, with everything in it, add it under its own name, {name}. \

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pollux_api::{ComparedView, DifferingReplica, Problem, ProblemCode};
+use pollux_api::{ComparedView, DifferingReplica, Problem, ProblemCode, VerifyVolume};
 use pollux_pools::ReplicaComparisonSummary;
 use pollux_state::{
     ClusterState,
@@ -57,9 +57,31 @@ pub(super) fn view(state: &ClusterState, volume: &Volume, compared: &ReplicaComp
     }
 }
 
-/// Volumes whose replicas were found to differ.
+/// Volumes whose replicas were found to differ, or may differ.
 pub(crate) fn scrub_problems(state: &ClusterState, newest: &LatestComparisons) -> Vec<Problem> {
-    newest.iter().filter_map(|(id, compared)| scrub_problem(state, state.volumes.get(id)?, compared)).collect()
+    let problem = |volume: &Volume| {
+        let found = newest.get(&volume.id).and_then(|compared| scrub_problem(state, volume, compared));
+        found.or_else(|| unverified_problem(volume))
+    };
+    state.volumes.values().filter_map(problem).collect()
+}
+
+/// The log knows of a difference of which no node has the details, as after a restart or the adoption of a pool.
+fn unverified_problem(volume: &Volume) -> Option<Problem> {
+    let name = &volume.name;
+    if !volume.has_mismatch() {
+        return None;
+    }
+    let hint = if volume.mismatched.is_subset(&volume.in_sync) {
+        format!("run `pollux volume verify {name}`")
+    } else {
+        format!(
+            "run `pollux volume verify {name}` once all replicas are in sync, or remove the one that is lost: `pollux \
+             volume replica remove {name} NODE:POOL`"
+        )
+    };
+    let what = format!("volume {name}: its replicas may differ");
+    Some(Problem::new(ProblemCode::ReplicasDiffer, what, hint).volumes([name]))
 }
 
 fn scrub_problem(state: &ClusterState, volume: &Volume, compared: &ReplicaComparisonSummary) -> Option<Problem> {
@@ -73,12 +95,8 @@ fn scrub_problem(state: &ClusterState, volume: &Volume, compared: &ReplicaCompar
     };
     let reports = differs.iter().map(describe).collect::<Vec<_>>().join("; ");
     let name = &volume.name;
-    let authority = state.replica_location(volume, volume.authoritative_replica);
-    let what = format!("volume {name}: replicas differ from the authority {authority}: {reports}; found by {by}");
-    let hint = format!(
-        "check the disks of these replicas; then run `pollux volume verify {name} --repair`, or, if the disk of \
-         {authority} is broken, `pollux volume replica remove {name} {authority}`"
-    );
+    let what = format!("volume {name}: its replicas differ: {reports}; found by {by}");
+    let hint = VerifyVolume::repair_hint(name, volume.in_sync.len());
     Some(Problem::new(ProblemCode::ReplicasDiffer, what, hint).volumes([name]))
 }
 

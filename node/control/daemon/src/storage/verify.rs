@@ -6,23 +6,29 @@
 //!   GET verifications/NODE/ID -> any node --Verification(id)--> the node that compares: its progress so far
 //! ```
 
-use pollux_api::{ApiError, ByteRange, ErrorCode, VerificationResult, VerificationView, VerifiedReplica};
+use pollux_api::{ApiError, ByteRange, ErrorCode, VerificationResult, VerificationView, VerifiedReplica, VerifyVolume};
 use pollux_pools::{VolumeVerifyError, VolumeVerifyResult, VolumeVerifyStep};
 use pollux_state::{
     ClusterState,
+    feature_level::MAJORITY_REPAIR_SINCE,
     id::{OpId, ReplicaId, VolumeId},
     volume::Volume,
 };
-use pollux_volume::{ReplicaComparison, ReplicaMismatch};
+use pollux_volume::{ReplicaComparison, ReplicaMismatch, ReplicaRepair};
 
-use super::find_volume;
+use super::{find_replica, find_volume};
 use crate::{cluster_handle::ClusterHandle, name_lookup::find_node, peers::rpc::ask, services::VolumeService};
 
 impl VolumeService {
     /// Compares the replicas of a volume on the node that writes to it, or else on this node.
-    pub(crate) async fn start_verification(&self, name: &str, repair: bool) -> Result<VerificationView, ApiError> {
+    pub(crate) async fn start_verification(
+        &self,
+        name: &str,
+        request: VerifyVolume,
+    ) -> Result<VerificationView, ApiError> {
         let state = self.cluster.current_state().await;
         let volume = find_volume(&state, name)?;
+        let repair = requested_repair(&state, volume, &request)?;
         // A hold reserves the volume for a job instead of a VM. An import, an export or a snapshot cannot be
         // interrupted. A hold of an earlier incarnation does not count.
         if let Some(hold) = volume.hold
@@ -43,6 +49,12 @@ impl VolumeService {
             self.cluster.ensure_current().await?;
         }
         let node = writer.map_or_else(|| self.cluster.identity.node(), |writer| writer.node);
+        if request.repair && !state.has_level(node, MAJORITY_REPAIR_SINCE) {
+            let node = state.node_name(node);
+            let reason = format!("{node} runs an older version, whose repair can overwrite the right data");
+            let error = ApiError::new(ErrorCode::UpgradeRequired, reason).volume(name).node(&node);
+            return Err(error.hint(format!("upgrade {node} first, or migrate the volume's VM to an upgraded host")));
+        }
         self.peers.verify_volume(node, volume.id, repair).await.map_err(|error| error.volume(name))
     }
 
@@ -66,12 +78,31 @@ impl VolumeService {
     }
 }
 
+fn requested_repair(state: &ClusterState, volume: &Volume, request: &VerifyVolume) -> Result<ReplicaRepair, ApiError> {
+    let name = &volume.name;
+    let place = match (request.repair, &request.from) {
+        (false, None) => return Ok(ReplicaRepair::Off),
+        (true, None) => return Ok(ReplicaRepair::Majority),
+        (true, Some(place)) => place,
+        (false, Some(_)) => {
+            return Err(ApiError::invalid("only a repair has a source").volume(name).hint("add --repair"));
+        }
+    };
+    let source = find_replica(state, volume, place)?;
+    if !volume.in_sync.contains(&source) {
+        let reason = format!("the replica of volume {name} in {place} is not in sync, and cannot repair others");
+        let hint = format!("choose one that is: see `pollux volume show {name}`");
+        return Err(ApiError::new(ErrorCode::InvalidVolumeState, reason).volume(name).pool(place).hint(hint));
+    }
+    Ok(ReplicaRepair::From(source))
+}
+
 /// Starts a comparison on this node. A repeated request with the same `op` gets the same comparison.
 pub(crate) fn start_local_verification(
     service: &VolumeService,
     op: OpId,
     id: VolumeId,
-    repair: bool,
+    repair: ReplicaRepair,
 ) -> Result<VerificationView, ApiError> {
     if let Some(existing) = service.verifications.find(op) {
         return Ok(existing);
@@ -120,7 +151,7 @@ fn initial_view(
     volume: &Volume,
     op: OpId,
     cluster: &ClusterHandle,
-    repair: bool,
+    repair: ReplicaRepair,
 ) -> VerificationView {
     let replica = |id: &ReplicaId| VerifiedReplica {
         id: id.0,
@@ -135,7 +166,7 @@ fn initial_view(
         id: op.to_string(),
         node: cluster.identity.name().to_owned(),
         volume: volume.name.clone(),
-        repair,
+        repair: repair != ReplicaRepair::Off,
         phase: "preparing".to_owned(),
         compared_bytes: 0,
         total_bytes: volume.stored_bytes(),

@@ -79,6 +79,8 @@ fn pool_view(state: &ClusterState, pool: &Pool, usage: Option<&PoolUsage>, why_u
         is_default: state.settings.default_pool.as_ref() == Some(&pool.name),
         supports_snapshots,
         is_shared: pool.is_shared(),
+        in_memory: space.is_some_and(|space| space.in_memory),
+        purges_deleted: space.is_some_and(PoolCapacity::purges_deleted),
     }
 }
 

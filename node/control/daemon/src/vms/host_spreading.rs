@@ -6,14 +6,12 @@ use pollux_api::{ApiError, CreateVm};
 use pollux_state::{
     ClusterState,
     placement::{VmScheduler, VmToPlace},
+    volume::Pool,
 };
 
 use crate::{
     services::VmService,
-    storage::{
-        find_pool_ids,
-        nvram::{missing_nvram, with_nvram},
-    },
+    storage::nvram::{missing_nvram, with_nvram},
     vms::scheduling,
 };
 
@@ -31,7 +29,8 @@ impl VmService {
         }
 
         // Only hosts with one of the named pools, or else with a replica of the VM's volumes, are considered.
-        let mut near = BTreeSet::from_iter(find_pool_ids(state, pools)?);
+        let is_named = |pool: &&Pool| pools.contains(&pool.name) || pools.contains(&state.pool_location(pool.id));
+        let mut near: BTreeSet<_> = state.pools.values().filter(is_named).map(|pool| pool.id).collect();
         if near.is_empty() {
             let volumes = vm.volumes.iter().filter_map(|name| state.volume_named(name));
             near.extend(volumes.flat_map(|volume| volume.replicas.values().map(|replica| replica.pool)));

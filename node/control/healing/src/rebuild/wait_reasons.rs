@@ -83,9 +83,7 @@ impl fmt::Display for RebuildBlocker {
             Self::NotCreated => f.write_str("one of the first replicas was never created"),
             Self::WriterDown(node) => write!(f, "the volume is in use on {node}, which is down"),
             Self::VmStarting => f.write_str("the volume's VM has not started yet"),
-            Self::Mismatch => {
-                f.write_str("the replicas are known to differ, and only an operator can say which is right")
-            }
+            Self::Mismatch => f.write_str("the replicas are known to differ, and a copy could come from the wrong one"),
             Self::TooManyReplicas => write!(f, "a volume can have at most {REPLICAS_MAX} replicas"),
             Self::NoPool(why) => why.fmt(f),
         }

@@ -126,8 +126,13 @@ async fn add_pools(lab: &Lab, client: &ApiClient) -> Result<(), CliError> {
         let path = node.dir.join(POOL_DIR);
         fs::create_dir_all(&path)
             .map_err(|error| CliError::new(CliExit::Failed, format!("cannot create {}: {error}", path.display())))?;
-        let request =
-            AddPool { name: POOL.into(), path: path.display().to_string(), node: Some(node.name), ceph: None };
+        let request = AddPool {
+            name: POOL.into(),
+            path: path.display().to_string(),
+            node: Some(node.name),
+            ceph: None,
+            allow_unsafe_storage: false,
+        };
         client.add_pool(&request).await?;
     }
     Ok(())

@@ -39,7 +39,7 @@ pub(super) async fn add_missing(client: &ApiClient, vm: &str) -> Result<(), CliE
 fn choose_pool(volume: &VolumeView, pools: &[PoolView], plan: &[(String, String)]) -> Option<String> {
     let has_replica = |pool: &&PoolView| volume.replicas.iter().any(|replica| replica.place == pool.place);
     let taken: Vec<&PoolView> = pools.iter().filter(has_replica).collect();
-    let fitting = || pools.iter().filter(|pool| pool.free_bytes >= Some(volume.size_bytes));
+    let fitting = || PoolView::eligible(pools).filter(|pool| pool.free_bytes >= Some(volume.size_bytes));
 
     // The VM can only restart on a node that has all of its volumes, so a pool that is already chosen is preferred.
     let already_chosen = fitting().filter(|pool| plan.iter().any(|(_, place)| *place == pool.place));

@@ -15,7 +15,6 @@ use crate::{
     dry_run::{is_unsupported, preview_devices},
     exit::{CliError, CliExit},
     output::{note, show},
-    pool_selection,
     remote::upload_if_remote,
     suggest,
     volume::{absolute, follow},
@@ -102,7 +101,7 @@ pub(super) async fn insert(context: &CliContext, verb: InsertIsoArgs) -> Result<
             Err(error) if is_unsupported(&error) => check_free_drive(&vm)?,
             Err(error) => return Err(error.into()),
         }
-        let pools = iso_pools(client, &vm, &volumes, &pools).await?;
+        let pools = iso_pools(&vm, &volumes, &pools)?;
         if is_image {
             let request = pollux_api::VolumeFromImage { name: volume.clone(), size_bytes: None, pools };
             client.volume_from_image(&iso, &request).await?;
@@ -138,14 +137,9 @@ fn check_free_drive(vm: &VmView) -> Result<(), CliError> {
 }
 
 /// The pools for a new ISO volume: the `named` ones, or those of the VM's first disk.
-async fn iso_pools(
-    client: &ApiClient,
-    vm: &VmView,
-    volumes: &[VolumeView],
-    named: &[String],
-) -> Result<Vec<String>, CliError> {
+fn iso_pools(vm: &VmView, volumes: &[VolumeView], named: &[String]) -> Result<Vec<String>, CliError> {
     if !named.is_empty() {
-        return pool_selection::select_pools(client, named).await;
+        return Ok(named.to_vec());
     }
     let is_first_disk = |volume: &&VolumeView| vm.disks.first().is_some_and(|disk| disk.volume == volume.name);
     let Some(first_disk) = volumes.iter().find(is_first_disk) else {

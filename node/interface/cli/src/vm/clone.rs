@@ -7,7 +7,6 @@ use crate::{
     CliContext,
     exit::{CliError, CliExit},
     output::show,
-    pool_selection::select_named_pools,
     volume::import_export::follow,
 };
 
@@ -44,8 +43,7 @@ pub(crate) struct CloneVmArgs {
 
 pub(super) async fn run(context: &CliContext, verb: CloneVmArgs) -> Result<(), CliError> {
     let client = &context.client;
-    let pools = select_named_pools(client, &verb.pools).await?;
-    let request = CloneVm { to: verb.to, pools, with_cloud_init: verb.with_cloud_init };
+    let request = CloneVm { to: verb.to, pools: verb.pools, with_cloud_init: verb.with_cloud_init };
     let started = context.or_suggest_vm(&verb.name, client.clone_vm(&verb.name, &request).await).await?;
 
     let end = if verb.detach { started } else { follow(client, started).await? };

@@ -22,7 +22,6 @@ use crate::{
     dry_run::{describe, is_unsupported},
     exit::{CliError, CliExit},
     output::{note, show},
-    pool_selection,
 };
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -172,7 +171,7 @@ pub(crate) async fn run(context: &CliContext, verb: CreateVmArgs) -> Result<(), 
     // A plan assumes the default pools, not those of an ISO volume, so it must not gate a local installation.
     let has_images = image_import.is_some() || installs;
     if dry_run || (has_images && context.client.is_remote()) {
-        let pools = pool_selection::select_named_pools(&context.client, &installer.pools).await?;
+        let pools = installer.pools.clone();
         let new_disk = has_images && request.volumes.is_empty();
         let planned = PlanVm { vm: request.clone(), new_disk, pools, installer: installs };
         if dry_run {

@@ -4,7 +4,7 @@ use clap::Args;
 use pollux_api::{ApiError, DeleteVm, Desired, ErrorCode, VmOwnershipPhaseView, VmView};
 use pollux_display::vm::volumes;
 
-use crate::{CliContext, confirm::confirm, exit::CliError, output::show, suggest, undelete};
+use crate::{CliContext, exit::CliError, output::show, suggest, undelete};
 
 /// Arguments of `vm delete`.
 #[derive(Debug, Args)]
@@ -42,11 +42,8 @@ pub(super) async fn run(context: &CliContext, verb: DeleteVmArgs) -> Result<(), 
 
     let volumes = volumes(&vm);
     let with = if volumes.is_empty() { "no volumes".to_owned() } else { volumes.join(", ") };
-    if !verb.yes {
-        let undo = undelete::undo_text(!verb.now && undelete::keeps(context, &volumes).await);
-        let what = format!("VM {name} and all data on its volumes will be deleted ({with}). {undo}");
-        confirm(&what, "VM", name, "if you are sure")?;
-    }
+    let what = format!("VM {name} and all data on its volumes will be deleted ({with}).");
+    undelete::Outlook::of(context, &volumes, verb.now).await.confirm(&what, "VM", name, verb.yes)?;
 
     let request = DeleteVm { volumes: Some(volumes.join(",")), now: verb.now };
     let vm = context.or_suggest_vm(name, client.delete_vm_with(name, &request).await).await?;

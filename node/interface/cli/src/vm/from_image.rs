@@ -24,7 +24,6 @@ use crate::{
     exit::{CliError, CliExit},
     output::note,
     polling::unless_interrupted,
-    pool_selection,
     remote::upload_if_remote,
     suggest,
     volume::{absolute, follow, image_format, send_and_follow},
@@ -142,7 +141,7 @@ impl VmFromImageArgs {
         let is_cloud_image = image.kind == ImageKind::Disk && !self.no_cloud_init;
         let settings = self.cloud_init(is_cloud_image.then_some(Path::new(&image.name)))?;
         let is_wanted = !self.no_cloud_init && (image.expects_cloud_init() || settings != CloudInit::default());
-        let pools = pool_selection::select_named_pools(client, &self.pools).await?;
+        let pools = self.pools.clone();
         Ok(VmFromImage { vm, disk_bytes: self.disk_size, pools, cloud_init: is_wanted.then_some(settings) })
     }
 }
@@ -174,13 +173,10 @@ fn write_temp_file(bytes: &[u8]) -> std::io::Result<tempfile::NamedTempFile> {
 
 impl VmFromImagePlan {
     /// Asks the daemon to create the volumes and the VM, and waits for the result.
-    pub(crate) async fn execute(mut self, context: &CliContext, vm: CreateVm) -> Result<VmView, CliError> {
+    pub(crate) async fn execute(self, context: &CliContext, vm: CreateVm) -> Result<VmView, CliError> {
         let client = &context.client;
         let name = vm.name.clone();
         super::import::note_ignored_settings(&self.image.path, &vm).await;
-        if !self.image.pools.is_empty() {
-            self.image.pools = pool_selection::select_pools(client, &self.image.pools).await?;
-        }
 
         let file = Box::pin(PreparedDisk::prepare(client, self.image.path, self.image.format)).await?;
         let image = NewVmImageSource { streamed_bytes: file.streamed_bytes(), path: file.path, ..self.image };

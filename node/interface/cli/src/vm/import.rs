@@ -22,7 +22,6 @@ use crate::{
     CliContext,
     exit::CliError,
     output::{bytes, list, mib, note, printable, show},
-    pool_selection::select_named_pools,
     volume::send_and_follow,
 };
 
@@ -160,7 +159,7 @@ pub(crate) async fn run(context: &CliContext, verb: ImportVmArgs) -> Result<(), 
         vm: translated.vm,
         uuid: translated.uuid,
         disks: Vec::new(),
-        pools: select_named_pools(client, &verb.pools).await?,
+        pools: verb.pools.clone(),
         source: verb.source.clone(),
     };
     let mut warnings = translated.warnings;

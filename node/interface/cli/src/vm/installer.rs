@@ -6,7 +6,7 @@ use super::{
     cdrom,
     from_image::{suggest_name, wait_for_creation},
 };
-use crate::{CliContext, exit::CliError, output::note, pool_selection, remote::upload_if_remote};
+use crate::{CliContext, exit::CliError, output::note, remote::upload_if_remote};
 
 /// The ISOs and the disk of a new VM.
 pub(super) struct IsoInstallPlan {
@@ -19,7 +19,7 @@ impl IsoInstallPlan {
     /// Asks the daemon to create the volumes and the VM, and waits for the result.
     pub(super) async fn execute(self, context: &CliContext, vm: CreateVm) -> Result<VmView, CliError> {
         let client = &context.client;
-        let pools = pool_selection::select_named_pools(client, &self.pools).await?;
+        let pools = self.pools.clone();
         let mut discs = Vec::new();
         for iso in &self.isos {
             let iso = cdrom::iso_source(iso)?;

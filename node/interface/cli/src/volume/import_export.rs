@@ -22,7 +22,6 @@ use crate::{
     exit::{CliError, CliExit},
     output::{bytes, show},
     polling::unless_interrupted,
-    pool_selection,
     remote::upload_if_remote,
     suggest,
 };
@@ -121,7 +120,7 @@ pub(crate) fn image_format(text: &str) -> Result<ImageFormat, CliError> {
 
 pub(super) async fn import(context: &CliContext, verb: ImportVolumeArgs) -> Result<(), CliError> {
     let client = &context.client;
-    let pools = pool_selection::select_pools(client, &verb.pools).await?;
+    let pools = verb.pools.clone();
     if client.is_remote() {
         check_name_free(client, &verb.name).await?;
     }

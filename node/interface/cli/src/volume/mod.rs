@@ -26,11 +26,9 @@ pub(crate) use view::serial;
 
 use super::{
     CliContext,
-    confirm::confirm,
     dry_run::preview_devices,
     exit::CliError,
     output::{bytes, note, now_ms, pluralize, show},
-    pool_selection,
     protection_loss::LockstepVmsBeforeCommand,
     suggest, undelete,
 };
@@ -112,9 +110,9 @@ pub(crate) enum VolumeSubcommand {
     },
     /// Bring back a volume that was deleted within the last day.
     Undelete(undelete::UndeleteArgs),
-    /// Remove the data of deleted volumes now, so that they cannot be undeleted.
+    /// Remove the data of a deleted volume now. Neither it nor a deleted VM that had it can be undeleted afterwards.
     Purge {
-        /// The name that they had.
+        /// The name that it had, or its ID if several had that name.
         #[arg(value_name = "OLD")]
         name: String,
     },
@@ -233,10 +231,7 @@ pub(crate) async fn run(context: &CliContext, verb: VolumeSubcommand) -> Result<
         }
         VolumeSubcommand::Delete { name, now, yes } => delete(context, &name, now, yes).await,
         VolumeSubcommand::Undelete(verb) => undelete::volume(context, verb).await,
-        VolumeSubcommand::Purge { name } => {
-            let purged = client.purge_volume(&name).await?;
-            show(context.format, &purged.volumes, |_| format!("deleted volume {name} is purged\n"))
-        }
+        VolumeSubcommand::Purge { name } => undelete::purge_volume(context, &name).await,
         VolumeSubcommand::Attach(verb) => attach(context, verb).await,
         VolumeSubcommand::Detach { name, dry_run } => detach(context, name, dry_run).await,
         VolumeSubcommand::Move(verb) => migrate::run(context, verb).await,
@@ -338,8 +333,7 @@ async fn create(context: &CliContext, verb: CreateVolumeArgs) -> Result<(), CliE
         return Err(CliError::usage(why));
     }
 
-    let pools = pool_selection::select_named_pools(client, &verb.pools).await?;
-    let request = CreateVolume { name: verb.name, size_bytes: verb.size, pools, managed_by: String::new() };
+    let request = CreateVolume { name: verb.name, size_bytes: verb.size, pools: verb.pools, managed_by: String::new() };
     let mut volume = match client.create_volume(&request).await {
         Ok(volume) => volume,
         Err(error) => return Err(suggest::for_pools(client, &request.pools, error).await),
@@ -366,20 +360,15 @@ async fn delete(context: &CliContext, name: &str, now: bool, yes: bool) -> Resul
     }
 
     // An older daemon would refuse `now`, and always deletes permanently.
-    let can_undo = (now || !yes) && undelete::is_supported(context).await?;
-    if !yes {
-        let size = bytes(volume.size_bytes);
-        let replicas = pluralize(volume.replicas.len() as u64, "replica");
-        let what = format!(
-            "Volume {name} ({size}) and its data will be deleted, on {replicas}. {}",
-            undelete::undo_text(can_undo && !now && volume.restore.is_none())
-        );
-        confirm(&what, "volume", name, "if you are sure")?;
-    }
+    let now_if_supported = now && undelete::is_supported(context).await?;
+    let size = bytes(volume.size_bytes);
+    let replicas = pluralize(volume.replicas.len() as u64, "replica");
+    let what = format!("Volume {name} ({size}) and its data will be deleted, on {replicas}.");
+    undelete::Outlook::of(context, &[name], now).await.confirm(&what, "volume", name, yes)?;
 
     let mut generation = volume.generation;
     let response = loop {
-        let response = client.delete_volume(name, &DeleteVolume { generation, now: now && can_undo }).await;
+        let response = client.delete_volume(name, &DeleteVolume { generation, now: now_if_supported }).await;
         // Adding or removing a replica also changes the generation. With --yes the user never saw it, so retry.
         let may_retry = yes && response.as_ref().is_err_and(|error| error.kind == ErrorKind::Conflict);
         if !may_retry {

@@ -18,12 +18,12 @@ use crate::{
 pub(super) const EXAMPLES: &str = "Examples:
   pollux volume verify data
   pollux volume verify data --repair
+  pollux volume verify data --repair --from n2:fast
   pollux volume verify data --detach && pollux volume show data
 
-The node that writes to the volume compares digests of the replicas in sync, while the VM keeps running. The reference \
-is the authority, as shown by `pollux volume show`. With --repair, data that differs is copied from the authority, and \
-everything is compared again. The comparison cannot tell which replica is correct: if the authority is on a broken \
-disk, remove that replica instead (`pollux volume replica remove`), and add another one.
+The node that writes to the volume compares digests of the replicas in sync, while the VM keeps running. With --repair, \
+the data that most replicas have replaces that of the others, and everything is compared again. Where there is no \
+majority, as with two replicas, nothing is copied unless --from names the replica that is right.
 
 The exit code is 0 if all replicas are equal, 10 if they differ, and 7 if some data could not be compared.";
 
@@ -35,9 +35,12 @@ const RANGES_SHOWN: usize = 3;
 pub(crate) struct VerifyVolumeArgs {
     /// Name of the volume.
     name: String,
-    /// Copy data that differs from the authority, and compare again.
+    /// Overwrite data that differs from that of most replicas, and compare again.
     #[arg(long)]
     repair: bool,
+    /// The replica that is right where there is no majority.
+    #[arg(long, value_name = "NODE:POOL")]
+    from: Option<String>,
     /// Do not wait for it to finish. `pollux volume show` has the result.
     #[arg(long)]
     detach: bool,
@@ -45,7 +48,8 @@ pub(crate) struct VerifyVolumeArgs {
 
 pub(super) async fn run(context: &CliContext, verb: VerifyVolumeArgs) -> Result<(), CliError> {
     let client = &context.client;
-    let started = client.verify_volume(&verb.name, &VerifyVolume { repair: verb.repair }).await;
+    let request = VerifyVolume { repair: verb.repair, from: verb.from };
+    let started = client.verify_volume(&verb.name, &request).await;
     let started = suggest::or_similar_volume(client, &verb.name, started).await?;
     if verb.detach {
         return show(context.format, &started, |VerificationView { node, volume, .. }| {
@@ -61,15 +65,15 @@ pub(super) async fn run(context: &CliContext, verb: VerifyVolumeArgs) -> Result<
         return Err(CliError::wrap(CliExit::Failed, what, error));
     }
     show(context.format, &end, result_text)?;
-    check_result(&end)
+    check_result(&end, request.from.as_deref())
 }
 
-/// The exit code for the result.
-fn check_result(end: &VerificationView) -> Result<(), CliError> {
+/// The exit code for the result. `source` is the replica that the user has named for a repair.
+fn check_result(end: &VerificationView, source: Option<&str>) -> Result<(), CliError> {
     let volume = &end.volume;
     match end.result {
         Some(VerificationResult::Equal) => Ok(()),
-        Some(VerificationResult::Different) => Err(difference_error(end)),
+        Some(VerificationResult::Different) => Err(difference_error(end, source)),
         Some(VerificationResult::Incomplete) => {
             let why = format!(
                 "no difference was found, but {} of volume {volume} could not be compared: a replica did not answer in \
@@ -86,26 +90,29 @@ fn check_result(end: &VerificationView) -> Result<(), CliError> {
     }
 }
 
-fn difference_error(end: &VerificationView) -> CliError {
+fn difference_error(end: &VerificationView, source: Option<&str>) -> CliError {
     let volume = &end.volume;
+    let compared = || end.replicas.iter().filter(|replica| replica.compared);
     let differing = end.replicas.iter().filter(|replica| replica.differs_bytes > 0);
     let differing: Vec<&str> = differing.map(|replica| replica.place.as_str()).collect();
-    let authority = match end.replicas.iter().find(|replica| replica.authority) {
-        Some(replica) => replica.place.as_str(),
-        None => "the authority",
+    let why = match &compared().collect::<Vec<_>>()[..] {
+        [one, other] => format!("volume {volume}: {} and {} differ", one.place, other.place),
+        _ => format!("volume {volume}: the data in {} differs from the other replicas", differing.join(" and ")),
     };
-    let still = if end.repair { "still " } else { "" };
-    let differ = if differing.len() == 1 { "differs" } else { "differ" };
-    let why = format!("volume {volume}: {} {still}{differ} from {authority}", differing.join(" and "));
 
-    let remove = format!("`pollux volume replica remove {volume} {authority}`");
-    let hint = if end.repair {
-        format!("check the disks of both; if the disk of {authority} is broken, remove that replica: {remove}")
-    } else {
-        format!(
-            "check the disks of both; `pollux volume verify {volume} --repair` copies the data from {authority}; if \
-             the disk of {authority} is broken, remove that replica instead: {remove}"
-        )
+    let hint = match source {
+        Some(source) if differing.contains(&source) => format!(
+            "the others outvote {source}, so nothing was copied there. Repair without --from; or, if {source} is right \
+             all the same, first remove one of the others: `pollux volume replica remove {volume} NODE:POOL`"
+        ),
+        Some(_) => format!(
+            "the repair did not last, so that disk is faulty: `pollux volume replica remove {volume} NODE:POOL`"
+        ),
+        None if end.repair && compared().count() > 2 => format!(
+            "there is no majority, or a disk is faulty; check the hosts' kernel logs, and name a replica that is \
+             right: `pollux volume verify {volume} --repair --from NODE:POOL`"
+        ),
+        None => VerifyVolume::repair_hint(volume, compared().count()),
     };
     CliError::new(CliExit::Differs, why).hint(hint)
 }
@@ -222,16 +229,16 @@ mod tests {
         n2:fast     10.0 GiB  320 KiB         -  -          0-65536 1048576-1114112 2097152-2162688 ...
         n3:slow  not in sync        -         -  -          -
         ");
-        let failure = check_result(&view).unwrap_err();
+        let failure = check_result(&view, None).unwrap_err();
         assert_eq!(failure.exit, CliExit::Differs);
-        insta::assert_snapshot!(failure.message, @"volume data: n2:fast differs from n1:fast");
-        assert!(failure.todo.contains("--repair` copies the data from n1:fast"), "{}", failure.todo);
+        insta::assert_snapshot!(failure.message, @"volume data: n1:fast and n2:fast differ");
+        assert!(failure.todo.contains("--repair --from NODE:POOL"), "{}", failure.todo);
     }
 
     #[test]
     fn what_was_repaired_is_no_failure_and_what_was_not_is() {
         let mut view = different(true);
-        assert_eq!(check_result(&view).unwrap_err().exit, CliExit::Differs);
+        assert_eq!(check_result(&view, None).unwrap_err().exit, CliExit::Differs);
         let other = &mut view.replicas[1];
         other.repaired_bytes = other.differs_bytes;
         other.differs_bytes = 0;
@@ -244,7 +251,7 @@ mod tests {
         n2:fast     10.0 GiB        -   320 KiB  -          0-65536 1048576-1114112 2097152-2162688 ...
         n3:slow  not in sync        -         -  -          -
         ");
-        assert!(check_result(&view).is_ok());
+        assert!(check_result(&view, None).is_ok());
     }
 
     #[test]
@@ -252,7 +259,7 @@ mod tests {
         let mut view = verification(&volume("data", &["n1:fast", "n2:fast"]), false);
         view.left_out_bytes = 65_536;
         view.result = Some(VerificationResult::Incomplete);
-        let failure = check_result(&view).unwrap_err();
+        let failure = check_result(&view, None).unwrap_err();
         assert_eq!(failure.exit, CliExit::Failed);
         assert!(failure.message.contains("64 KiB") || failure.message.contains("64.0 KiB"), "{}", failure.message);
     }

@@ -1,6 +1,8 @@
 //! Actions on deleted VMs and volumes.
 
-use crate::{action_dialog::WebUiAction, form_field::FormInputKind};
+use pollux_api::{DeletedView, VolumeView};
+
+use crate::{action_dialog::WebUiAction, cluster_view_model::ClusterOverview, form_field::FormInputKind};
 
 /// `kind` is `vm` or `volume`.
 pub(crate) fn undelete(kind: &str, name: &str) -> WebUiAction {
@@ -10,9 +12,18 @@ pub(crate) fn undelete(kind: &str, name: &str) -> WebUiAction {
         .for_admins()
 }
 
-pub(crate) fn purge_volume(name: &str) -> WebUiAction {
-    let request = format!("DELETE /v1/deleted/volumes/{name}");
-    WebUiAction::new("Purge", format!("Purge {name}"), request, format!("volume purge {name}"))
-        .about("All deleted volumes of this name lose their data now. This cannot be undone.")
+pub(crate) fn purge_volume(DeletedView { id, name, vms, .. }: &DeletedView) -> WebUiAction {
+    let request = format!("DELETE /v1/deleted/volumes/{id}");
+    let with = if vms.is_empty() { String::new() } else { format!(", and deleted VM {} goes with it", vms.join(", ")) };
+    WebUiAction::new("Purge", format!("Purge {name}"), request, format!("volume purge {id}"))
+        .about(format!("This deleted volume loses its data now{with}. This cannot be undone."))
         .destructive(name)
+}
+
+/// What a dialog that deletes these volumes says about undoing that.
+pub(crate) fn outlook<'a>(overview: &ClusterOverview, volumes: impl IntoIterator<Item = &'a VolumeView>) -> String {
+    match volumes.into_iter().find_map(|volume| volume.undelete_obstacle(&overview.pools)) {
+        Some(why) => format!("This cannot be undone, because {why}."),
+        None => "It stays in the recycle bin for a day, unless its space is needed earlier.".to_owned(),
+    }
 }

@@ -73,7 +73,7 @@ pub(crate) fn all(overview: &ClusterOverview, vm: &VmView) -> Vec<WebUiAction> {
         if !vm.disks.is_empty() {
             actions.push(make_template(vm));
         }
-        actions.push(delete(vm));
+        actions.push(delete(overview, vm));
     }
     actions
 }
@@ -170,7 +170,7 @@ pub(crate) fn annotate(vm: &VmView) -> WebUiAction {
     action.field("Notes", "notes", " --notes ", FormInputKind::Lines(vm.notes.clone()))
 }
 
-fn delete(vm: &VmView) -> WebUiAction {
+fn delete(overview: &ClusterOverview, vm: &VmView) -> WebUiAction {
     let name = &vm.name;
     let volumes = pollux_display::vm::volumes(vm);
     let request = format!("DELETE /v1/vms/{name}?volumes={}", volumes.join(","));
@@ -179,10 +179,8 @@ fn delete(vm: &VmView) -> WebUiAction {
     } else {
         format!("Its volumes are deleted with it: {}", volumes.join(", "))
     };
-    let about = format!(
-        "{loss}. The VM stays in the recycle bin for a day, unless its space is needed earlier. To keep a volume, detach \
-         it first."
-    );
+    let own = overview.volumes.iter().filter(|volume| volume.vm.as_ref() == Some(name));
+    let about = format!("{loss}. {} To keep a volume, detach it first.", super::recycle_bin::outlook(overview, own));
     WebUiAction::new("Delete", format!("Delete {name}"), request, format!("vm delete {name} --volumes"))
         .about(about)
         .destructive(name)

@@ -25,7 +25,7 @@ pub(crate) fn all(overview: &ClusterOverview, volume: &VolumeView) -> Vec<WebUiA
     }
     actions.extend([grow(volume), rename(volume), settings(volume), verify(volume), export(overview, volume)]);
     if volume.vm.is_none() {
-        actions.extend([attach(volume), delete(volume)]);
+        actions.extend([attach(volume), delete(overview, volume)]);
     } else if !(volume.disc || volume.firmware || volume.tpm) {
         actions.push(detach(volume));
     }
@@ -86,9 +86,11 @@ fn settings(volume: &VolumeView) -> WebUiAction {
 }
 
 fn verify(volume: &VolumeView) -> WebUiAction {
+    let places = volume.replicas.iter().filter(|replica| replica.in_sync).map(|replica| &replica.place);
     verb(volume, "Verify", "verify")
         .about("Compares its replicas while the guest keeps running. The result appears on this page.")
         .field("Repair differences", "repair", " --repair", FormInputKind::Check)
+        .field("Without a majority, repair from", "from", " --from ", FormInputKind::names(Some("none"), places))
         .for_admins()
 }
 
@@ -115,10 +117,11 @@ pub(crate) fn detach(volume: &VolumeView) -> WebUiAction {
     verb(volume, "Detach", "detach").about("The volume and its data stay. Unmount it in a running guest first.")
 }
 
-pub(crate) fn delete(VolumeView { name, generation, .. }: &VolumeView) -> WebUiAction {
+pub(crate) fn delete(overview: &ClusterOverview, volume: &VolumeView) -> WebUiAction {
+    let VolumeView { name, generation, .. } = volume;
     let request = format!("DELETE /v1/volumes/{name}?generation={generation}");
     WebUiAction::new("Delete", format!("Delete volume {name}"), request, format!("volume delete {name}"))
-        .about("It stays in the recycle bin for a day, unless its space is needed earlier.")
+        .about(super::recycle_bin::outlook(overview, [volume]))
         .destructive(name)
         .then_open("/storage#volumes")
 }

@@ -3,7 +3,7 @@
 //! A few consecutive pieces are compared concurrently, and reported in order. As with a copy, a piece is not written
 //! meanwhile. Guest writes do not wait long: the comparison yields and retries with half the size. If the guest writes
 //! there constantly, its writes are eventually blocked briefly, one chunk at a time; otherwise the comparison would
-//! never finish. With `repair`, a member that differs counts as lacking the piece, which is then copied to it.
+//! never finish. In a repair, a member that is wrong counts as lacking the piece, which is then copied to it.
 //!
 //! In a storage migration the comparison follows the copy, while both sides still have the data in their page caches.
 
@@ -22,6 +22,7 @@ use crate::{
     inputs_and_effects::{MirrorEffect, ReplicaCompareError},
     range_locks::overlap,
     request::{DiskRangeDigest, RangeDigestAlgorithm, ReplicaOp, ReplicaOpTag},
+    verdict::{ReplicaRepair, Verdict},
 };
 
 /// Time without progress after which writes to a busy chunk are blocked, in milliseconds.
@@ -41,7 +42,7 @@ const WRITE_BLOCK_ATTEMPTS: u32 = 8;
 pub(super) struct ReplicaCompareState {
     remaining: Range<u64>,
     authoritative_replica: ReplicaId,
-    repair: bool,
+    repair: ReplicaRepair,
     new_replica: Option<NewReplica>,
     /// The time since which its first piece has waited, or at which writes to it were last held back.
     since: Millis,
@@ -97,8 +98,8 @@ fn prefix(range: &Range<u64>, bytes: u64) -> Range<u64> {
 
 impl Mirror {
     /// Begins to compare the members' digests in `range`, replacing any running comparison. An empty range only stops
-    /// that one. With `repair`, pieces that differ are copied from `authoritative_replica`.
-    pub(super) fn compare(&mut self, range: Range<u64>, authoritative_replica: ReplicaId, repair: bool) {
+    /// that one.
+    pub(super) fn compare(&mut self, range: Range<u64>, authoritative_replica: ReplicaId, repair: ReplicaRepair) {
         self.stop_comparing();
         // Align to chunks, the unit of missing data.
         let end = range.end.min(self.size).next_multiple_of(DIRTY_CHUNK_BYTES).min(self.size);
@@ -123,7 +124,7 @@ impl Mirror {
 
     /// Begins a comparison that follows the copy to `new`.
     pub(super) fn compare_behind_copy(&mut self, authority: ReplicaId, new: ReplicaId) {
-        self.compare(0..self.size, authority, false);
+        self.compare(0..self.size, authority, ReplicaRepair::Off);
         if let Some(comparison) = &mut self.comparison {
             comparison.new_replica = Some(NewReplica { id: new, has_begun: false });
         }
@@ -495,22 +496,17 @@ impl Mirror {
         // The new replica of a storage migration is verified only if both it and a member have sent a digest. The last
         // member stays in the set when it fails, so nothing else would show that it took no part.
         let has_both_sides = self.new_replica().is_none_or(|new| digests.contains_key(&new) && digests.len() > 1);
-        // If the authority sent none, any digest will do to detect a difference.
-        let reference = match digests.get(&authoritative_replica).or(digests.values().next()) {
-            Some(digest) if has_both_sides => *digest,
-            Some(_) | None => return self.finish_piece(range, Err(ReplicaCompareError::NoDigest), None, fx),
+        let verdict = Verdict::of(&digests, authoritative_replica, repair).filter(|_| has_both_sides);
+        let Some(Verdict { reference, differing, repairs }) = verdict else {
+            return self.finish_piece(range, Err(ReplicaCompareError::NoDigest), None, fx);
         };
-        let differing: BTreeSet<ReplicaId> =
-            digests.iter().filter(|(_, digest)| **digest != reference).map(|(id, _)| *id).collect();
-
-        // Without the authority nobody knows which replica is wrong.
-        if repair && digests.contains_key(&authoritative_replica) && !differing.is_empty() {
+        if repairs {
             self.repair(&range, &differing, fx);
         }
         self.finish_piece(range, Ok(differing), Some(reference), fx);
     }
 
-    /// Copies `range` to the members in which it differs from the authority.
+    /// Copies `range` to the members in which it is wrong.
     fn repair(&mut self, range: &Range<u64>, differing: &BTreeSet<ReplicaId>, fx: &mut Vec<MirrorEffect>) {
         // Mark all of them first, so that no differing replica becomes the source of a copy.
         for id in differing {

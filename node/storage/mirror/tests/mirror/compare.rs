@@ -7,7 +7,7 @@ use std::{
 
 use pollux_mirror::{
     DIRTY_CHUNK_BYTES, DiskRangeDigest, EXTENT_BYTES, GuestIoId, MirrorEffect, MirrorGuestIoKind, MirrorInput,
-    MirrorLimits, RangeDigestAlgorithm, ReplicaCompareError, ReplicaOp, ReplicaOpTag, VolumeChunkSet,
+    MirrorLimits, RangeDigestAlgorithm, ReplicaCompareError, ReplicaOp, ReplicaOpTag, ReplicaRepair, VolumeChunkSet,
 };
 use pollux_wire::id::ReplicaId;
 
@@ -19,7 +19,7 @@ const DIGEST: ReplicaOp = ReplicaOp::Digest(RangeDigestAlgorithm::Blake3);
 type CompareResult = Result<BTreeSet<ReplicaId>, ReplicaCompareError>;
 
 impl MirrorHarness {
-    fn compare(&mut self, range: Range<u64>, authority: ReplicaId, repair: bool) {
+    fn compare(&mut self, range: Range<u64>, authority: ReplicaId, repair: ReplicaRepair) {
         self.send(MirrorInput::Compare { range, authority, repair });
         self.send(MirrorInput::CopyCredit(u64::MAX));
     }
@@ -46,7 +46,7 @@ impl MirrorHarness {
 #[test]
 fn all_members_are_compared_piece_by_piece() {
     let mut harness = MirrorHarness::new(&[R1, R2, R3], &[]);
-    harness.compare(1..COPY + 1, R1, false);
+    harness.compare(1..COPY + 1, R1, ReplicaRepair::Off);
     let ranges = [R1, R2, R3].map(|id| harness.send_digest(id, 7));
     assert_eq!(ranges, [(); 3].map(|()| 0..COPY), "starts at a chunk boundary");
     assert_eq!(harness.take_results(), [(0..COPY, Ok(BTreeSet::new()))]);
@@ -153,7 +153,7 @@ fn pieces(harness: &MirrorHarness) -> Vec<u64> {
 #[test]
 fn several_pieces_are_compared_at_once_and_reported_in_order() {
     let mut harness = MirrorHarness::new(&[R1], &[]);
-    harness.compare(0..SIZE, R1, false);
+    harness.compare(0..SIZE, R1, ReplicaRepair::Off);
     assert_eq!(pieces(&harness), [0, 1, 2, 3]);
 
     harness.pending.swap(0, 1);
@@ -170,7 +170,7 @@ fn several_pieces_are_compared_at_once_and_reported_in_order() {
 #[test]
 fn later_piece_yields_to_guest_and_earlier_ones_complete() {
     let mut harness = MirrorHarness::new(&[R1], &[]);
-    harness.compare(0..4 * COPY, R1, false);
+    harness.compare(0..4 * COPY, R1, ReplicaRepair::Off);
     harness.write(2 * COPY..2 * COPY + 4_096);
     assert!(!harness.has_pending(R1, is_write));
     harness.tick(50);
@@ -185,7 +185,7 @@ fn later_piece_yields_to_guest_and_earlier_ones_complete() {
 #[test]
 fn pieces_grow_in_a_hole_and_cost_little_there() {
     let mut harness = MirrorHarness::with_hot_max(&[R1], 8);
-    harness.send(MirrorInput::Compare { range: 0..64 * EXTENT_BYTES, authority: R1, repair: false });
+    harness.send(MirrorInput::Compare { range: 0..64 * EXTENT_BYTES, authority: R1, repair: ReplicaRepair::Off });
     harness.send(MirrorInput::CopyCredit(4 * COPY));
     let mut next = |is_hole| {
         let piece = harness.send_digest(R1, 0);
@@ -206,7 +206,7 @@ fn pieces_grow_in_a_hole_and_cost_little_there() {
 #[test]
 fn comparison_is_rate_limited_by_credit() {
     let mut harness = MirrorHarness::new(&[R1], &[]);
-    harness.send(MirrorInput::Compare { range: 0..SIZE, authority: R1, repair: false });
+    harness.send(MirrorInput::Compare { range: 0..SIZE, authority: R1, repair: ReplicaRepair::Off });
     assert!(harness.pending.is_empty());
     harness.send(MirrorInput::CopyCredit(1));
     assert_eq!(harness.send_digest(R1, 7), 0..COPY);
@@ -227,7 +227,7 @@ fn comparison_is_rate_limited_by_credit() {
 #[test]
 fn comparison_blocks_writes_only_briefly() {
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
-    harness.compare(0..COPY, R1, false);
+    harness.compare(0..COPY, R1, ReplicaRepair::Off);
     harness.write(0..4_096);
     let read = harness.request(MirrorGuestIoKind::Read, 4_096..8_192);
     assert!(harness.has_pending(R1, |op| *op == ReplicaOp::Read), "reads are not blocked");
@@ -306,7 +306,7 @@ impl AlwaysWritingGuest {
 
     fn start_comparison(&mut self, digest_ms: Option<u64>) {
         self.step(digest_ms);
-        self.harness.send(MirrorInput::Compare { range: 0..COPY, authority: R1, repair: false });
+        self.harness.send(MirrorInput::Compare { range: 0..COPY, authority: R1, repair: ReplicaRepair::Off });
     }
 
     /// Compares one piece while the guest runs. Returns the results and the duration.
@@ -392,7 +392,7 @@ fn slow_guest_io_does_not_extend_the_write_block() {
 #[test]
 fn pieces_are_chunk_aligned() {
     let mut harness = MirrorHarness::new(&[R1], &[]);
-    harness.compare(0..5 * DIRTY_CHUNK_BYTES, R1, false);
+    harness.compare(0..5 * DIRTY_CHUNK_BYTES, R1, ReplicaRepair::Off);
     harness.write(2 * DIRTY_CHUNK_BYTES..2 * DIRTY_CHUNK_BYTES + 4_096);
     harness.now += 50;
     // Half of five chunks is unaligned. Three would overlap the write, and half of that is unaligned too.
@@ -418,7 +418,7 @@ fn cancelled_comparison_unblocks_writes() {
         guest.step(None);
     }
     // Cancelling releases blocked writes immediately.
-    guest.harness.send(MirrorInput::Compare { range: 0..0, authority: R1, repair: false });
+    guest.harness.send(MirrorInput::Compare { range: 0..0, authority: R1, repair: ReplicaRepair::Off });
     guest.step(None);
     guest.step(None);
     let now = guest.harness.now;
@@ -427,9 +427,9 @@ fn cancelled_comparison_unblocks_writes() {
 }
 
 #[test]
-fn mismatch_is_repaired_from_the_authority() {
+fn mismatch_is_repaired_from_the_named_source() {
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
-    harness.compare(0..COPY, R2, true);
+    harness.compare(0..COPY, R1, ReplicaRepair::From(R2));
     harness.send_digest(R1, 1);
     harness.send_digest(R2, 2);
     assert_eq!(harness.take_results(), [(0..COPY, Ok([R1].into()))]);
@@ -448,22 +448,33 @@ fn mismatch_is_repaired_from_the_authority() {
 
 #[test]
 fn mismatched_replica_is_never_a_copy_source() {
-    for authority in [R1, R2, R3] {
+    for damaged in [R1, R2, R3] {
         let mut harness = MirrorHarness::new(&[R1, R2, R3], &[]);
-        harness.compare(0..COPY, authority, true);
+        harness.compare(0..COPY, damaged, ReplicaRepair::Majority);
         for id in [R1, R2, R3] {
-            harness.send_digest(id, if id == authority { 1 } else { 2 });
+            harness.send_digest(id, if id == damaged { 1 } else { 2 });
         }
         let read_from: BTreeSet<ReplicaId> =
             harness.pending.iter().filter(|(_, _, op, _)| *op == ReplicaOp::Read).map(|(id, ..)| *id).collect();
-        assert_eq!(read_from, [authority].into(), "{:?}", harness.pending);
+        assert!(!read_from.is_empty() && !read_from.contains(&damaged), "{:?}", harness.pending);
     }
 }
 
 #[test]
-fn no_repair_without_the_authority() {
+fn only_the_named_source_is_read_if_all_differ() {
+    let mut harness = MirrorHarness::new(&[R1, R2, R3], &[]);
+    harness.compare(0..COPY, R1, ReplicaRepair::From(R3));
+    for (id, content) in [(R1, 1), (R2, 2), (R3, 3)] {
+        harness.send_digest(id, content);
+    }
+    let reads = harness.pending.iter().filter(|(_, _, op, _)| *op == ReplicaOp::Read);
+    assert_eq!(reads.map(|(id, ..)| *id).collect::<BTreeSet<_>>(), [R3].into());
+}
+
+#[test]
+fn no_repair_without_a_majority() {
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
-    harness.compare(0..COPY, R3, true);
+    harness.compare(0..COPY, R1, ReplicaRepair::Majority);
     harness.send_digest(R1, 1);
     harness.send_digest(R2, 2);
     assert_eq!(harness.take_results(), [(0..COPY, Ok([R2].into()))]);
@@ -473,7 +484,7 @@ fn no_repair_without_the_authority() {
 #[test]
 fn failed_digest_evicts_only_that_replica() {
     let mut harness = MirrorHarness::new(&[R1, R2, R3], &[]);
-    harness.compare(0..COPY, R1, false);
+    harness.compare(0..COPY, R1, ReplicaRepair::Off);
     harness.send_digest(R1, 7);
     harness.complete_all(R2, &io_failure());
     harness.send_digest(R3, 7);
@@ -481,7 +492,7 @@ fn failed_digest_evicts_only_that_replica() {
     assert_eq!(harness.take_results(), [(0..COPY, Ok(BTreeSet::new()))]);
 
     let mut harness = MirrorHarness::new(&[R1], &[]);
-    harness.compare(0..COPY, R1, false);
+    harness.compare(0..COPY, R1, ReplicaRepair::Off);
     harness.complete_all(R1, &io_failure());
     assert_eq!(harness.take_results(), [(0..COPY, Err(ReplicaCompareError::NoDigest))]);
 }
@@ -489,7 +500,7 @@ fn failed_digest_evicts_only_that_replica() {
 #[test]
 fn replica_with_late_digest_is_evicted() {
     let mut harness = MirrorHarness::new(&[R1, R2], &[]);
-    harness.compare(0..COPY, R1, false);
+    harness.compare(0..COPY, R1, ReplicaRepair::Off);
     harness.send_digest(R1, 7);
     harness.wait(MirrorLimits::default().lag_ms);
     assert!(!harness.mirror.is_healthy(R2));
@@ -504,14 +515,14 @@ fn missing_data_is_copied_before_comparing() {
     harness.send(MirrorInput::Unseal);
     assert!(harness.replies[&write].is_err());
     harness.pending.clear();
-    harness.compare(0..EXTENT_BYTES, R1, true);
+    harness.compare(0..EXTENT_BYTES, R1, ReplicaRepair::Majority);
     assert!(harness.has_pending(R1, |op| *op == ReplicaOp::Read) && !harness.has_pending(R1, |op| *op == DIGEST));
 }
 
 #[test]
 fn comparison_does_not_delay_a_seal() {
     let mut harness = MirrorHarness::new(&[R1, R2], &[(R3, VolumeChunkSet::default())]);
-    harness.compare(0..SIZE, R1, true);
+    harness.compare(0..SIZE, R1, ReplicaRepair::Majority);
     harness.send(MirrorInput::Seal { generation: pollux_wire::id::Generation(1) });
     assert!(harness.effects.iter().any(|effect| matches!(effect, MirrorEffect::Sealed(_))), "{:?}", harness.effects);
     harness.send(MirrorInput::Unseal);

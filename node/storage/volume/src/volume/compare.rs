@@ -5,7 +5,7 @@ use std::{
     ops::Range,
 };
 
-use pollux_mirror::{DiskRangeDigest, MirrorInput, ReplicaCompareError};
+use pollux_mirror::{DiskRangeDigest, MirrorInput, ReplicaCompareError, ReplicaRepair};
 use pollux_wire::id::ReplicaId;
 use tokio::sync::watch;
 
@@ -28,7 +28,7 @@ pub struct ReplicaComparison {
     /// Ranges that were skipped because they could not be read, or not in time, in bytes. Beyond 1024 ranges, the gaps
     /// between them count as skipped, too.
     pub skipped: Vec<Range<u64>>,
-    /// The differences of each replica that does not match the authority.
+    /// The differences of each replica that does not match the majority or, without one, the reference.
     pub mismatches: BTreeMap<ReplicaId, ReplicaMismatch>,
 }
 
@@ -100,12 +100,12 @@ fn append(ranges: &mut Vec<Range<u64>>, range: &Range<u64>, max: usize, when_ful
 
 impl VolumeHandle {
     /// Compares the in-sync replicas while the guest continues, at the rate of copying, for as long as the receiver
-    /// exists. `repair`: copies differing pieces from `authority`. `None`: the volume is no longer in use.
+    /// exists. `None`: the volume is no longer in use.
     pub async fn compare(
         &self,
         range: Range<u64>,
         authority: ReplicaId,
-        repair: bool,
+        repair: ReplicaRepair,
     ) -> Option<watch::Receiver<ReplicaComparison>> {
         self.begin_comparison(range.clone(), MirrorInput::Compare { range, authority, repair }).await
     }
@@ -131,7 +131,7 @@ impl VolumeHandle {
     ) -> Option<ReplicaComparison> {
         let progress = self.begin_comparison(0..u64::MAX, MirrorInput::CompareBehindCopy { authority, new }).await?;
         let found = wait_for_end(progress, &mut |_| ()).await?;
-        self.compare_skipped(found, (authority, false), rounds, |_| ()).await
+        self.compare_skipped(found, (authority, ReplicaRepair::Off), rounds, |_| ()).await
     }
 
     /// Like [`Self::compare`], but waits for the end and calls `on_progress` at each step. Skipped ranges are compared
@@ -141,7 +141,7 @@ impl VolumeHandle {
     pub async fn compare_fully(
         &self,
         range: Range<u64>,
-        (authority, repair): (ReplicaId, bool),
+        (authority, repair): (ReplicaId, ReplicaRepair),
         rounds: u32,
         mut on_progress: impl FnMut(&ReplicaComparison),
     ) -> Option<ReplicaComparison> {
@@ -153,7 +153,7 @@ impl VolumeHandle {
     async fn compare_skipped(
         &self,
         mut found: ReplicaComparison,
-        (authority, repair): (ReplicaId, bool),
+        (authority, repair): (ReplicaId, ReplicaRepair),
         rounds: u32,
         mut on_progress: impl FnMut(&ReplicaComparison),
     ) -> Option<ReplicaComparison> {
@@ -216,7 +216,11 @@ impl Volume {
             self.comparison = None;
             tracing::debug!(volume = self.name, "stopped a comparison: nobody waits for its result");
             // An empty range stops the mirror's comparison.
-            self.apply(MirrorInput::Compare { range: 0..0, authority: ReplicaId::default(), repair: false });
+            self.apply(MirrorInput::Compare {
+                range: 0..0,
+                authority: ReplicaId::default(),
+                repair: ReplicaRepair::Off,
+            });
         }
     }
 

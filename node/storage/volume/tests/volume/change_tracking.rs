@@ -119,7 +119,9 @@ async fn repaired_range_counts_as_changed_on_every_replica() {
     let corrupt = std::fs::OpenOptions::new().write(true).open(fixture.data(R1)).unwrap();
     corrupt.write_all_at(&[9; 4096], WRITTEN).unwrap();
     changed(&mut volume, &handle, 0, 1).await;
-    poll_while(&mut volume, handle.compare_fully(0..SIZE, (R2, true), 1, |_| ())).await.unwrap();
+    poll_while(&mut volume, handle.compare_fully(0..SIZE, (R2, pollux_volume::ReplicaRepair::From(R2)), 1, |_| ()))
+        .await
+        .unwrap();
     assert!(volume.finish(TEST_TIMEOUT).await);
     drop(volume);
 
