@@ -132,6 +132,7 @@ impl Consensus {
             | Command::SetNfsLocation { .. }
             | Command::ReportPoolPath { .. }
             | Command::ReportGracePeriod { .. }
+            | Command::ReportServerSplit { .. }
             | Command::RemovePool { .. }
             | Command::CreateVolume { .. }
             | Command::AdoptImage { .. }

@@ -534,6 +534,7 @@ impl LogEntryApplier<'_> {
             Command::SetCephLogin { pool, monitors, user, key } => self.set_ceph_login(*pool, monitors, user, *key),
             Command::ReportPoolPath { pool, is_lost } => self.record_pool_path(*pool, *is_lost),
             Command::ReportGracePeriod { pool, is_active } => self.record_grace_period(*pool, *is_active),
+            Command::ReportServerSplit { pool, is_split } => self.record_server_split(*pool, *is_split),
             Command::AdoptPool { pool, path } => self.adopt_pool(*pool, path),
             Command::RemovePool { pool } => self.remove_pool(*pool),
             Command::CreateVolume { name, size, pools } => self.create_volume(name, *size, pools),

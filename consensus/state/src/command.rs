@@ -195,6 +195,8 @@ pub enum Command {
     ReportPoolPath { pool: PoolId, is_lost: bool },
     /// `proposer` has found the NFS server of a pool in its grace period, or past it.
     ReportGracePeriod { pool: PoolId, is_active: bool },
+    /// `proposer` has found that the hosts reach different NFS servers at a pool's address, or that all reach one.
+    ReportServerSplit { pool: PoolId, is_split: bool },
     /// A pool's storage is now attached to `proposer`, which has checked it: the previous host is dead or was
     /// reinstalled.
     AdoptPool {

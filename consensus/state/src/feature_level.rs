@@ -174,6 +174,8 @@ pub const MAJORITY_REPAIR_SINCE: u32 = 9;
 pub const PARTIAL_PURGES_SINCE: u32 = 9;
 /// Imports, clones and restores reserve their space.
 pub const SPACE_RESERVATIONS_SINCE: u32 = 9;
+/// The gateways of a pool stay where they are while its hosts reach different NFS servers.
+pub const SERVER_SPLITS_SINCE: u32 = 9;
 /// A pool in memory is added only on request.
 pub const UNSAFE_POOLS_SINCE: u32 = 9;
 /// The old replica of a finished storage migration leaves the in-sync set without an event.
@@ -219,6 +221,7 @@ impl Command {
             | Self::SetNfsLocation { .. }
             | Self::ReportPoolPath { .. }
             | Self::ReportGracePeriod { .. } => SHARED_POOLS_SINCE,
+            Self::ReportServerSplit { .. } => SERVER_SPLITS_SINCE,
             Self::RewindVolumes { .. } => REWINDS_SINCE,
             Self::RecordAvailability { .. } => AVAILABILITY_SINCE,
             Self::ChangeSettings { .. }

@@ -58,6 +58,10 @@ pub struct Pool {
     /// True while its NFS server, after a restart, opens a file only for the host that had it open. Gateways stay where they are.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub is_in_grace_period: bool,
+    /// True while the hosts reach different NFS servers at its address. One does not fence the clients of another, so
+    /// gateways stay where they are, even on a host that is down.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub has_several_servers: bool,
 }
 
 /// A virtual disk.
@@ -304,6 +308,7 @@ impl Pool {
             storage: None,
             unreachable_from: BTreeSet::new(),
             is_in_grace_period: false,
+            has_several_servers: false,
         }
     }
 
@@ -335,6 +340,7 @@ impl Pool {
             storage: Some(Box::new(storage.clone())),
             unreachable_from: BTreeSet::new(),
             is_in_grace_period: false,
+            has_several_servers: false,
         }
     }
 }

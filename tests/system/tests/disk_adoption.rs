@@ -61,6 +61,25 @@ fn disk_is_adopted_without_a_copy_unless_it_is_in_use(kind: Kind) {
     import("other=shared").assert_refused(exit::USAGE, &["no disk there"]);
     import("1=shared:missing").assert_refused(exit::USAGE, &["cannot adopt missing", "does not exist"]);
     import("1=shared:pollux-0-volume-1-replica-1").assert_refused(exit::USAGE, &["another program's image"]);
+    assert!(import("1=shared:base-100-disk-0").err.contains("Proxmox template"));
+    let described = fs::read_to_string(&configuration).unwrap();
+    fs::write(&configuration, described.replace("size=3M", "size=2G")).unwrap();
+    assert!(import("old=shared --dry-run").err.contains("may belong to another VM"));
+    fs::write(&configuration, described).unwrap();
+    let wrapped = dir.path().join("wrapped");
+    fs::write(&wrapped, [b"QFI\xfb", &content[4..]].concat()).unwrap();
+    match &storage {
+        Storage::Ceph(ceph) => {
+            drop(ceph.run(&format!("rbd import --no-progress {} vms/wrapped", wrapped.display())).unwrap())
+        }
+        Storage::Nfs(nfs) => drop(fs::copy(&wrapped, nfs.export().join("wrapped")).unwrap()),
+    }
+    assert!(import("1=shared:wrapped --dry-run").err.contains("not a raw disk"));
+    let _ = import("1=shared:wrapped --format raw --dry-run").code(exit::OK);
+    match &storage {
+        Storage::Ceph(ceph) => drop(ceph.run("rbd rm --no-progress vms/wrapped").unwrap()),
+        Storage::Nfs(nfs) => fs::remove_file(nfs.export().join("wrapped")).unwrap(),
+    }
     if let Storage::Ceph(ceph) = &storage {
         let mut user = ceph.command("rbd watch vms/vm-100-disk-0");
         let mut user = user.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();

@@ -36,7 +36,7 @@ fn begin_grace_period(cluster: &TestCluster, nfs: &mut LabNfs, absent_host: &str
 
 #[test]
 fn server_that_keeps_the_hosts_apart_is_refused() {
-    let cluster = TestCluster::start(2);
+    let cluster = TestCluster::start(3);
     let storage = Storage::start(cluster.lab(), Kind::Nfs).unwrap();
     let Storage::Nfs(nfs) = &storage else { unreachable!() };
     let add = add_command(&storage);
@@ -55,6 +55,7 @@ fn server_that_keeps_the_hosts_apart_is_refused() {
     nfs.run("nft add table ip balancer ; add chain ip balancer in { type nat hook prerouting priority 0 ; }").unwrap();
     nfs.run("nft add rule ip balancer in ip saddr 10.77.0.2 dnat to 10.77.0.252").unwrap();
     refused(&add, &["n2 cannot take an image", "does not shut a host out"]);
+    assert!(cluster.run("n3", &add).err.contains("n2 cannot take an image"), "although n1 and n3 fence each other");
     assert_eq!(objects(&storage), [""; 0]);
 
     nfs.run("nft delete table ip balancer").unwrap();

@@ -160,6 +160,24 @@ impl LogEntryApplier<'_> {
         Ok(ApplyOutcome::Done)
     }
 
+    /// The hosts have begun or ceased to reach different servers at a pool's address.
+    pub(super) fn record_server_split(&mut self, id: PoolId, is_split: bool) -> ApplyResult {
+        let pool = self.shared_pool(id)?;
+        if pool.has_several_servers == is_split {
+            return Ok(ApplyOutcome::Done);
+        }
+
+        let text = if is_split {
+            format!("the hosts reach different NFS servers for pool {}, so none takes its disks over", pool.name)
+        } else {
+            format!("all hosts reach the same NFS server for pool {} again", pool.name)
+        };
+        let pool = Pool { has_several_servers: is_split, ..pool.clone() };
+        self.state.pools.insert(id, pool);
+        self.record_event(EventSubject::default(), text);
+        Ok(ApplyOutcome::Done)
+    }
+
     /// Gives every shared replica the gateway that it should have now. Only those that changed after `last` can lack it.
     pub(super) fn assign_gateways(&mut self, last: &Baseline) {
         let state = &*self.state;
@@ -206,6 +224,9 @@ impl ClusterState {
     /// The reason why such a VM should not get another secondary now: that would be the gateway, and could not open the disks.
     #[must_use]
     pub fn reason_to_defer_pairing(&self, spec: &VmSpec) -> Option<String> {
+        if let Some(Pool { name, .. }) = self.pools_of(spec).find(|pool| pool.has_several_servers) {
+            return Some(format!("the hosts reach different NFS servers for pool {name}, which do not fence"));
+        }
         let pool = &self.pools_of(spec).find(|pool| pool.is_in_grace_period)?.name;
         Some(format!(
             "the NFS server of pool {pool} has restarted, and a new secondary cannot open its disks until the grace period \
@@ -260,6 +281,8 @@ impl ClusterState {
         // The first of these that exists is chosen.
         let candidates = [
             vm.and_then(Vm::undo_log_node),
+            // A successor at another server would not shut it out. Whoever removes a node vouches that it is off.
+            present_node.filter(|node| pool.has_several_servers && self.nodes.contains_key(node)),
             // The guest is paused, and may still return to the source. A takeover would lengthen that pause.
             working.filter(|_| is_switching_over),
             // No other host could open the files, so the guest would wait for the end of the grace period. A gateway that

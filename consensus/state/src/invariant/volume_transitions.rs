@@ -60,12 +60,15 @@ impl ClusterStateTransition<'_> {
             let is_in_grace_period = old.is_in_grace_period;
             let has_grace_report = matches!(proposal.command, Command::ReportGracePeriod { pool, .. } if pool == *id)
                 && *old == crate::volume::Pool { is_in_grace_period, ..new.clone() };
+            let has_split_report = matches!(proposal.command, Command::ReportServerSplit { pool, .. } if pool == *id)
+                && *old == crate::volume::Pool { has_several_servers: old.has_several_servers, ..new.clone() };
             let has_new_login = matches!(proposal.command, Command::SetCephLogin { pool, .. } if pool == *id)
                 && *old == crate::volume::Pool { storage: old.storage.clone(), ..new.clone() };
             let has_new_url = matches!(proposal.command, Command::SetNfsLocation { pool, .. } if pool == *id)
                 && *old == crate::volume::Pool { storage: old.storage.clone(), path: old.path.clone(), ..new.clone() };
             let rule = "a pool changes only by its adoption, a host's report, a new login or a new URL";
-            let is_permitted = is_adopted || is_reported || has_grace_report || has_new_login || has_new_url;
+            let is_permitted =
+                is_adopted || is_reported || has_grace_report || has_split_report || has_new_login || has_new_url;
             require(old == new || is_permitted, rule, name)?;
         }
 

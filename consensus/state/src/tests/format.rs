@@ -290,6 +290,7 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         VolumeCommand::WantReplicas { volume, count: 2 }.into(),
         VolumeCommand::ReserveSpace { volume, bytes: 1 << 30 }.into(),
         RecycleBinCommand::DropDeletedReplicas { pool: P1, volumes: vec![DATA] }.into(),
+        Command::ReportServerSplit { pool: P1, is_split: true },
     ];
     let number = |(at, command): (usize, Command)| Proposal {
         user: None,

@@ -275,3 +275,18 @@ fn secondary_changes_only_by_a_takeover_during_the_grace_period() {
     cluster.accept(N3, grace_period(false));
     cluster.pair_with(3, N3);
 }
+
+#[test]
+fn failed_gateway_is_not_replaced_while_the_hosts_reach_different_servers() {
+    let mut cluster = web_on_ceph();
+    cluster.accept(N3, protect(Protection::Restart));
+    cluster.accept(N1, leased(1, SECOND_RUN));
+    cluster.accept(N3, Command::ReportServerSplit { pool: CEPH, is_split: true });
+
+    cluster.accept(N2, restart(1, N2));
+    cluster.accept(N3, down(N1));
+    assert_eq!(node_and_generation(&cluster), (N1, 2));
+
+    cluster.accept(N3, Command::ReportServerSplit { pool: CEPH, is_split: false });
+    assert_eq!(node_and_generation(&cluster), (N2, 3));
+}

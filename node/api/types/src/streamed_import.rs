@@ -46,6 +46,12 @@ pub struct AdoptedImage {
     pub pool: String,
     /// The name of the RBD image, or the path of the file from the pool's directory.
     pub image: String,
+    /// The size that the old VM's description gives the disk, in bytes. An image of another size is refused.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expected_bytes: Option<u64>,
+    /// Take it even if it begins like qcow2, LUKS or another container: that is what its guest is to see.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub raw: bool,
 }
 
 /// Import a disk or an ISO as an image.

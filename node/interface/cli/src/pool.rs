@@ -32,7 +32,7 @@ An empty block device gets an XFS file system, and the node's daemon mounts it. 
 after a reboot. A device that was a pool before keeps its content.
 
 A pool on Ceph or NFS is shared: it belongs to no node, and every host can run its VMs. Ceph needs librbd on the \
-hosts; NFS needs version 4.1 or 4.2 on the server, and no mount. Before the pool is added, two hosts prove that the \
+hosts; NFS needs version 4.1 or 4.2 on the server, and no mount. Before the pool is added, the hosts prove that the \
 storage refuses the writes of a host that was fenced.";
 
 /// Pool commands.

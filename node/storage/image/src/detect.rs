@@ -25,6 +25,15 @@ const OTHER_FORMATS: [(usize, &[u8], &str); 9] = [
     (0, b"#!/bin/sh\n#V2.0 Format\n", "cloop"),
 ];
 
+/// The same for the formats whose headers we parse or refuse.
+const PARSED_CONTAINERS: [(usize, &[u8], &str); 5] = [
+    (0, b"QFI\xfb", "qcow2"),
+    (0, b"KDMV", "vmdk"),
+    (0, b"COWD", "vmdk"),
+    (0, b"# Disk DescriptorFile", "vmdk"),
+    (0, b"LUKS\xba\xbe", "luks"),
+];
+
 /// Compressed files: the magic number, the program that unpacks them, and the Debian package of that.
 const COMPRESSIONS: [(&[u8], &str, &str); 4] = [
     (b"\x1f\x8b\x08", "gzip", "gzip"),
@@ -99,6 +108,13 @@ const KERNEL: (usize, &[u8]) = (514, b"HdrS");
 /// True if `head` has the bytes `magic` at offset `at`.
 pub(crate) fn has_magic(head: &[u8], at: usize, magic: &[u8]) -> bool {
     head.get(at..).is_some_and(|rest| rest.starts_with(magic))
+}
+
+/// The format in which a disk that begins with `head` is wrapped. `None`: it is raw, as far as its beginning tells.
+#[must_use]
+pub fn container_format(head: &[u8]) -> Option<&'static str> {
+    let mut formats = PARSED_CONTAINERS.iter().chain(OTHER_FORMATS.iter());
+    formats.find(|(at, magic, _)| has_magic(head, *at, magic)).map(|(.., name)| *name)
 }
 
 /// Tells whether a file that begins with `head` is a tar archive.

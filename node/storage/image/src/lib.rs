@@ -57,6 +57,7 @@ pub use convert::{
     ImageConvertError, ImageConvertProgress, ImageConvertReport, ImageExportFormat, data_pieces, export,
 };
 pub use decompress::{UnpackSpace, decompress, is_compressed, unpacked_head};
+pub use detect::container_format;
 pub use disk_stream::{
     DiskCopyWriter, DiskDigest, DiskStreamError, DiskStreamSender, copy_disk, receive_disk, verify_received,
 };

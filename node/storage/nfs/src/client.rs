@@ -102,6 +102,14 @@ impl NfsClient {
         Ok(Some(NfsSpace { used: total.saturating_sub(space_free.unwrap_or(free)), free }))
     }
 
+    /// The name that the server gives itself. Hosts that get different ones cannot fence each other.
+    ///
+    /// # Errors
+    /// See [`NfsError`].
+    pub async fn server_owner(&self) -> Result<String, NfsError> {
+        Ok(self.directory().await?.session.server_owner.clone())
+    }
+
     /// Checks that the directory has the pool's marker, and that this user may write to it.
     ///
     /// # Errors
@@ -172,13 +180,20 @@ impl NfsClient {
         directory.session.destroy().await
     }
 
-    /// Checks that this user may write to a file below the pool's directory, and that no NFS 4 client has it open.
+    /// Checks that this user may write to a file below the pool's directory and move it there, and that no NFS 4 client has it open.
     ///
     /// # Errors
     /// See [`NfsError`].
     pub async fn inspect(&self, path: &str) -> Result<ForeignFile, NfsError> {
         let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
-        let directory = self.directory().await?.descend(parent).await?;
+        let pool = self.directory().await?;
+        let directory = pool.descend(parent).await?;
+        if directory.file_system().await?.file_system != pool.file_system().await?.file_system {
+            return Err(NfsError::OtherFileSystem(parent.to_owned()));
+        }
+        if !directory.is_writable().await? {
+            return Err(NfsError::Forbidden(format!("move {name} out of its directory")));
+        }
         let file = directory.open(name, false, Deny::Everything).await?;
         let size = file.size_and_id().await.map(|(size, _)| size);
         let first_bytes = file.read(0, FIRST_BYTES).await;

@@ -43,6 +43,9 @@ pub enum NfsError {
     /// The directory has no such file.
     #[error("{0} does not exist")]
     NoSuchFile(String),
+    /// A file cannot be renamed into the pool's directory.
+    #[error("{0} is on another file system of the server; add that directory as a pool of its own")]
+    OtherFileSystem(String),
     /// The user lacks a permission.
     #[error(
         "the NFS server does not permit this host to {0}; export the directory with no_root_squash, or add \

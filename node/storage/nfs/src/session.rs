@@ -25,12 +25,16 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(5);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
 /// The old incarnation's end takes two requests, and each can make one attempt at a new one fail.
 const CREATE_RETRIES: usize = 2;
+/// The protocol's limit for the name of a server.
+const OWNER_BYTES_MAX: usize = 1024;
 
 #[derive(Debug)]
 pub(crate) struct Session {
     connection: Arc<Connection>,
     pub(crate) minor_version: u32,
     pub(crate) client: ClientId,
+    /// The server's name for itself.
+    pub(crate) server_owner: String,
     id: SessionId,
     /// The most data that fits in a message, in bytes.
     pub(crate) transfer_bytes_max: u32,
@@ -87,6 +91,13 @@ impl Session {
             connection,
             minor_version,
             client: client.id,
+            server_owner: client
+                .server_owner
+                .iter()
+                .take(OWNER_BYTES_MAX)
+                .flat_map(|byte| byte.escape_ascii())
+                .map(char::from)
+                .collect(),
             id,
             transfer_bytes_max,
             highest_slot: slots - 1,

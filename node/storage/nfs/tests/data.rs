@@ -147,6 +147,7 @@ async fn file_is_adopted_without_a_copy_unless_it_is_open() {
     assert_eq!(host.inspect("busy.raw").await.unwrap().size, SIZE);
     assert_eq!(host.inspect("images/101/old.raw").await.err(), Some(NfsError::NoSuchFile("101".into())));
 
+    assert!(!host.server_owner().await.unwrap().is_empty());
     let found = host.inspect("images/100/old.raw").await.unwrap();
     assert_eq!((found.size, &found.first_bytes[..]), (8, &b"content\n"[..]));
     for _ in 0..2 {

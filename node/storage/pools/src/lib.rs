@@ -89,7 +89,7 @@ pub use pollux_nfs::NfsError;
 pub use pollux_rbd::run_worker as run_rbd_worker;
 pub use restore::RestoreSource;
 pub use scrub::{ReplicaComparisonSummary, ReplicaMismatchSummary, ScrubSettings};
-pub use shared::{FenceTest, PoolKeySource, RBD_WORKER_ARGUMENT, SharedPoolError};
+pub use shared::{FenceTest, ForeignImage, PoolKeySource, RBD_WORKER_ARGUMENT, SharedPoolError};
 pub use usage::{PoolCapacity, PoolUsage};
 pub use verify_replicas::{VolumeVerifyError, VolumeVerifyResult, VolumeVerifyStep};
 

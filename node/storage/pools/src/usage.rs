@@ -76,6 +76,9 @@ pub struct PoolCapacity {
     /// True while its NFS server opens only the files that a host had open before a restart.
     #[serde(default)]
     pub is_in_grace_period: bool,
+    /// The name by which the NFS server that this host reaches calls itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub server: Option<String>,
 }
 
 impl PoolCapacity {
@@ -190,6 +193,7 @@ impl NodeStorage {
             replicas: replicas.collect(),
             warning: None,
             is_in_grace_period: false,
+            server: None,
         })
     }
 

@@ -139,12 +139,17 @@ impl RbdWorker {
         self.channel.call(ControlRequest::Create { image: image.to_owned(), size }, &[]).await.map(drop)
     }
 
-    /// Checks that another program's image can be adopted, and that nobody has it open. Returns its size in bytes.
+    /// Checks that another program's image can be adopted, and that nobody has it open. Returns its size in bytes,
+    /// and its first bytes.
     ///
     /// # Errors
     /// See [`RbdError`].
-    pub async fn inspect(&self, image: &str) -> Result<u64, RbdError> {
-        self.channel.call_for_size(ControlRequest::Inspect { image: image.to_owned() }).await
+    pub async fn inspect(&self, image: &str) -> Result<(u64, Vec<u8>), RbdError> {
+        let request = ControlRequest::Inspect { image: image.to_owned() };
+        let (ControlReply::Size(size), first_bytes) = self.channel.call(request, &[]).await? else {
+            return Err(unexpected_reply());
+        };
+        Ok((size, first_bytes))
     }
 
     /// Repeats [`Self::inspect`], turns the image's object map off, and renames it. Does nothing if `to` exists.

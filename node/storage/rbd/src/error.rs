@@ -53,7 +53,10 @@ pub enum RbdError {
     #[error("the Ceph client {0} has the image open; shut its VM down, or unmap the image")]
     InUse(String),
     /// An image that is to be adopted or deleted has snapshots.
-    #[error("the image has snapshots; delete them, for example with `rbd snap purge`")]
+    #[error(
+        "the image has snapshots; delete them with `rbd snap purge`. A protected one is the base of clones: first run \
+         `rbd flatten` on those that `rbd children` lists, and `rbd snap unprotect`"
+    )]
     HasSnapshots,
     /// Another worker has fenced this one.
     #[error("Ceph has blocklisted this client")]

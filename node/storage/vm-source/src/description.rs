@@ -73,6 +73,8 @@ pub struct SourceDisk {
     pub size: Option<u64>,
     /// The description says that it is raw.
     pub is_raw: bool,
+    /// The description says that other VMs may use it too: it is shareable, or read-only.
+    pub is_shared: bool,
     /// Its controller.
     pub bus: DiskBus,
     pub serial: Option<String>,

@@ -33,7 +33,7 @@ pub(crate) fn failed_pool_problems(state: &ClusterState, reports: &[PoolUsage]) 
     for PoolUsage { pool, space } in reports {
         let Err(why) = space else {
             problems.extend(lost_path_problem(state, *pool));
-            problems.extend(grace_period_problem(state, *pool));
+            problems.extend(server_split_problem(state, *pool).or_else(|| grace_period_problem(state, *pool)));
             continue;
         };
         // The replicas in a shared pool do not fail with it.
@@ -64,7 +64,10 @@ pub(crate) fn pool_problems_of_vm(state: &ClusterState, vm: &Vm, reports: &[Pool
     let is_unusable = |report: &&PoolUsage| {
         let pool = state.pools_of(&vm.spec).find(|pool| pool.id == report.pool && pool.is_shared());
         pool.is_some_and(|pool| {
-            report.space.is_err() || pool.is_in_grace_period || pool.unreachable_from.contains(&vm.location())
+            report.space.is_err()
+                || pool.is_in_grace_period
+                || pool.has_several_servers
+                || pool.unreachable_from.contains(&vm.location())
         })
     };
     let unusable: Vec<PoolUsage> = reports.iter().filter(is_unusable).cloned().collect();
@@ -86,6 +89,17 @@ fn lost_path_problem(state: &ClusterState, pool: PoolId) -> Option<Problem> {
     let hint = "check the network and the storage's access rules; `pollux pool list` shows the error. Guests there use \
                 the pool through other hosts meanwhile";
     Some(Problem::new(ProblemCode::PoolFailed, what, hint).pools([&pool.name]).nodes(hosts))
+}
+
+/// The problem of a pool behind whose address the hosts reach different servers.
+fn server_split_problem(state: &ClusterState, pool: PoolId) -> Option<Problem> {
+    let pool = state.pools.get(&pool).filter(|pool| pool.has_several_servers)?;
+    let what = format!(
+        "the hosts reach different NFS servers at {}, which do not fence; the VMs in pool {} cannot restart elsewhere",
+        pool.path, pool.name
+    );
+    let hint = "send all hosts to one server, and bring back or remove those that are down";
+    Some(Problem::new(ProblemCode::PoolFailed, what, hint).pools([&pool.name]))
 }
 
 /// The problem of a pool whose NFS server has restarted.
@@ -210,6 +224,7 @@ mod tests {
         PoolCapacity {
             warning: None,
             is_in_grace_period: false,
+            server: None,
             size: 100 << 30,
             free,
             used: 0,

@@ -3,18 +3,25 @@
 //! - Only this host has lost its path to a pool. Others are the gateways of its volumes meanwhile, so its guests keep running.
 //! - The NFS server of a pool is in its grace period. No gateway moves meanwhile unless it has failed, since its successor
 //!   could not open the files.
+//! - The hosts reach different NFS servers at a pool's address. No gateway moves at all, since none could be fenced.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use futures::future::{join, join_all};
+use futures::future::{join_all, join3};
 use pollux_pools::PoolUsage;
 use pollux_state::{
     ClusterState, Command,
+    feature_level::SERVER_SPLITS_SINCE,
     id::{NodeId, PoolId},
+    shared_pool::SharedStorage,
     volume::Pool,
 };
 use tokio::time::{Instant, sleep};
 
+use super::SharedPoolReports;
 use crate::{peers::rpc::ask, services::VolumeService};
 
 const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,6 +33,10 @@ const ASKED_HOSTS_MAX: usize = 4;
 const GRACE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// This host's last probe may be older than the one by which another host has reported the beginning.
 const GRACE_END_REPORT_DELAY: Duration = Duration::from_secs(4);
+
+const SPLIT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// When a standby server takes the address over, the hosts notice that one after the other.
+const SPLIT_REPORT_DELAY: Duration = Duration::from_secs(8);
 
 /// An entry that would bring the log in line with a pool's probe.
 struct Report {
@@ -41,7 +52,8 @@ pub(crate) async fn report_shared_pools(service: &VolumeService) {
         keep_reporting(service, PATH_CHECK_INTERVAL, async |pool, usage| path_report(service, pool, usage).await);
     let grace_periods =
         keep_reporting(service, GRACE_CHECK_INTERVAL, async |pool, usage| grace_period_report(pool, usage));
-    join(paths, grace_periods).await;
+    let splits = keep_reporting(service, SPLIT_CHECK_INTERVAL, async |pool, _| split_report(service, pool).await);
+    join3(paths, grace_periods, splits).await;
 }
 
 async fn keep_reporting(
@@ -77,6 +89,31 @@ fn grace_period_report(pool: &Pool, usage: &PoolUsage) -> Option<Report> {
     Some(Report { command: Command::ReportGracePeriod { pool: pool.id, is_active }, delay })
 }
 
+/// One host compares the servers of all.
+async fn split_report(service: &VolumeService, pool: &Pool) -> Option<Report> {
+    let state = service.cluster.applied();
+    let down = &state.recorded_availability.down;
+    let first_up = state.hosts().map(|host| host.id).find(|host| !down.contains(host));
+    let is_nfs = matches!(pool.storage.as_deref(), Some(SharedStorage::Nfs(_)));
+    if !is_nfs || state.level < SERVER_SPLITS_SINCE || first_up != Some(service.cluster.identity.node()) {
+        return None;
+    }
+
+    let reports = SharedPoolReports::collect(&service.peers, &state, down).await;
+    let servers: Vec<&str> =
+        reports.of(pool.id).filter_map(|(_, usage)| usage.space.as_ref().ok()?.server.as_deref()).collect();
+    let is_split =
+        is_split(&servers, state.hosts().count()).filter(|is_split| *is_split != pool.has_several_servers)?;
+    Some(Report { command: Command::ReportServerSplit { pool: pool.id, is_split }, delay: SPLIT_REPORT_DELAY })
+}
+
+/// Whether the hosts reach different servers. `None`: those that report agree, but a silent one may have writes in
+/// flight to another.
+fn is_split(servers: &[&str], hosts: usize) -> Option<bool> {
+    let is_split = servers.iter().collect::<BTreeSet<_>>().len() > 1;
+    (is_split || servers.len() == hosts).then_some(is_split)
+}
+
 async fn path_report(service: &VolumeService, pool: &Pool, usage: &PoolUsage) -> Option<Report> {
     let is_lost = usage.space.is_err();
     if pool.unreachable_from.contains(&service.cluster.identity.node()) == is_lost {
@@ -96,4 +133,16 @@ async fn is_reached_by_another(service: &VolumeService, state: &ClusterState, po
     let asked = others.iter().step_by(others.len().div_ceil(ASKED_HOSTS_MAX).max(1));
     let replies = join_all(asked.map(|host| service.peers.query(*host, ask::SharedPools))).await;
     replies.into_iter().flatten().flatten().any(|usage| usage.pool == pool.id && usage.space.is_ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_hosts_show_a_split_but_only_all_show_its_end() {
+        assert_eq!(is_split(&["a", "b"], 3), Some(true));
+        assert_eq!(is_split(&["a", "a"], 3), None);
+        assert_eq!(is_split(&["a", "a", "a"], 3), Some(false));
+    }
 }

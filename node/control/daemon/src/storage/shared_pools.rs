@@ -75,7 +75,7 @@ impl SharedPoolReports {
 }
 
 impl VolumeService {
-    /// Adds a pool on Ceph or NFS, once its fence has held between two hosts.
+    /// Adds a pool on Ceph or NFS, once its fence has held.
     pub(crate) async fn add_shared_pool(self: &Arc<Self>, request: AddPool) -> Result<PoolView, ApiError> {
         self.cluster.reject_on_witness("add a shared pool")?;
         if let Some(node) = &request.node {
@@ -206,12 +206,33 @@ impl VolumeService {
     }
 
     async fn test_fence(&self, storage: &SharedStorage) -> Result<(), ApiError> {
-        let mut test = self.local.require_volumes()?.fence_test(storage);
         let me = self.cluster.identity.node();
         let state = self.cluster.applied();
         let down = self.cluster.down_nodes().await;
+        let mut others: Vec<NodeId> =
+            state.hosts().map(|host| host.id).filter(|host| *host != me && !down.contains(host)).collect();
+        // A load balancer may send any host to another NFS server. Ceph has one blocklist, to which each test adds.
+        if storage.as_ceph().is_some() {
+            others.truncate(1);
+        }
         // In a cluster with one host, a second client has to do.
-        let other = state.hosts().map(|host| host.id).find(|host| *host != me && !down.contains(host)).unwrap_or(me);
+        if others.is_empty() {
+            others.push(me);
+        }
+        for other in others {
+            self.test_fence_with(&state, storage, other).await?;
+        }
+        Ok(())
+    }
+
+    /// Has `other` take an image over from this host.
+    async fn test_fence_with(
+        &self,
+        state: &ClusterState,
+        storage: &SharedStorage,
+        other: NodeId,
+    ) -> Result<(), ApiError> {
+        let mut test = self.local.require_volumes()?.fence_test(storage);
         let fail = |error| test_error(storage, self.cluster.identity.name(), &error);
 
         let begun = step(test.begin()).await;

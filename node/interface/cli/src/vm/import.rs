@@ -178,8 +178,10 @@ pub(crate) async fn run(context: &CliContext, verb: ImportVmArgs) -> Result<(), 
     for translate::TranslatedDisk { index, replacement, serial } in translated.disks {
         let described = &source.vm.disks[index];
         let adopt = adoption::image_to_adopt(&verb.adopt, index, described).filter(|_| replacement.is_none());
+        let adopt = adopt.map(|image| AdoptedImage { raw: all_raw, ..image });
         let found = match &adopt {
-            Some(AdoptedImage { pool, image }) => {
+            Some(adopted @ AdoptedImage { pool, image, .. }) => {
+                adoption::check_disk(described, adopted, &client.pools().await?)?;
                 FoundDisk { disk: Disk::Adopted, path: format!("{image} in pool {pool}"), size: None }
             }
             None => Box::pin(find_disk(&source, &verb, index, replacement, &mut warnings)).await?,

@@ -33,6 +33,7 @@ pub(crate) mod opcode {
 /// The numbers of the attributes.
 pub(super) mod attribute {
     pub(in crate::wire) const SIZE: u32 = 4;
+    pub(in crate::wire) const FSID: u32 = 8;
     pub(in crate::wire) const LEASE_TIME: u32 = 10;
     pub(in crate::wire) const FILEID: u32 = 20;
     pub(in crate::wire) const MAXREAD: u32 = 30;
@@ -204,7 +205,7 @@ impl Operation<'_> {
             Self::GetSizeAndId => encode_bitmap(out.u32(opcode::GETATTR), &[SIZE, attribute::FILEID]),
             Self::CheckModify => out.u32(opcode::ACCESS).u32(ACCESS_MODIFY),
             Self::GetFileSystem => {
-                let attributes = [LEASE_TIME, MAXREAD, MAXWRITE, SPACE_AVAIL, SPACE_FREE, SPACE_TOTAL];
+                let attributes = [attribute::FSID, LEASE_TIME, MAXREAD, MAXWRITE, SPACE_AVAIL, SPACE_FREE, SPACE_TOTAL];
                 encode_bitmap(out.u32(opcode::GETATTR), &attributes)
             }
             Self::List(from) => {

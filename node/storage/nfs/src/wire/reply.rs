@@ -38,6 +38,8 @@ pub(crate) struct Reply {
 /// A client ID that is yet to be confirmed, with this sequence number.
 #[derive(Debug)]
 pub(crate) struct NewClient {
+    /// The major ID of the server's owner. Servers that differ in it share no clients (RFC 8881, 2.10.5).
+    pub(crate) server_owner: Bytes,
     pub(crate) id: ClientId,
     pub(crate) sequence: u32,
 }
@@ -54,6 +56,8 @@ pub(crate) struct NewSession {
 #[derive(Debug, Default)]
 pub(crate) struct Attributes {
     pub(crate) size: Option<u64>,
+    /// The identity of the file system.
+    pub(crate) file_system: Option<[u8; 16]>,
     /// The inode's number.
     pub(crate) file_id: Option<u64>,
     pub(crate) lease_seconds: Option<u32>,
@@ -147,16 +151,22 @@ fn skip<const BYTES: usize>(reader: &mut XdrReader) -> Result<(), NfsError> {
     reader.fixed::<BYTES>().map(drop)
 }
 
-/// EXCHANGE_ID is alone in its request, so the server's description of itself can stay unread.
+/// EXCHANGE_ID is alone in its request, so the rest of the server's description of itself can stay unread.
 fn read_client(reader: &mut XdrReader) -> Result<NewClient, NfsError> {
     const IS_CONFIRMED: u32 = 1 << 31;
 
-    let client = NewClient { id: ClientId(reader.u64()?), sequence: reader.u32()? };
+    let id = ClientId(reader.u64()?);
+    let sequence = reader.u32()?;
     if reader.u32()? & IS_CONFIRMED != 0 {
         // The sessions of the former gateway would live on (safety rule 39).
         return Err(NfsError::Protocol("the server takes a rebooted client for the old one"));
     }
-    Ok(client)
+    if reader.u32()? != 0 {
+        return Err(NfsError::Protocol("the server protects state that it was not asked to"));
+    }
+    // The minor ID of the owner, which may differ between the connections of one server.
+    skip::<8>(reader)?;
+    Ok(NewClient { server_owner: reader.opaque()?, id, sequence })
 }
 
 /// CREATE_SESSION is alone in its request, so the limits of callbacks can stay unread.
@@ -198,6 +208,7 @@ fn read_attributes(reader: &mut XdrReader) -> Result<Attributes, NfsError> {
     for number in (0..u64::BITS).filter(|number| present & (1 << number) != 0) {
         match number {
             attribute::SIZE => attributes.size = Some(values.u64()?),
+            attribute::FSID => attributes.file_system = Some(values.fixed()?),
             attribute::LEASE_TIME => attributes.lease_seconds = Some(values.u32()?),
             attribute::FILEID => attributes.file_id = Some(values.u64()?),
             attribute::MAXREAD => attributes.read_max = Some(values.u64()?),
@@ -282,8 +293,8 @@ mod tests {
 
     #[test]
     fn server_that_ignores_the_reboot_of_a_client_is_refused() {
-        let exchange = |flags| decode(1, &[opcode::EXCHANGE_ID, 0, 0, 7, 1, flags]).map(drop);
-        assert_eq!(exchange(0x1_0000), Ok(()));
+        let exchange = |flags| decode(1, &[opcode::EXCHANGE_ID, 0, 0, 7, 1, flags, 0, 0, 0, 1, 0x6100_0000]);
+        assert_eq!(exchange(0x1_0000).unwrap().client.unwrap().server_owner, "a");
         assert!(matches!(exchange(0x8001_0000), Err(NfsError::Protocol(_))));
     }
 

@@ -18,7 +18,7 @@ use tokio::{process::Command, sync::OnceCell, time::Instant};
 
 use super::{
     error::SharedPoolError,
-    storage_client::{IfMissing, ImageControl, ImageData, OpenRequest, StorageClient, TakenImage},
+    storage_client::{ForeignImage, IfMissing, ImageControl, ImageData, OpenRequest, StorageClient, TakenImage},
 };
 use crate::PoolCapacity;
 
@@ -117,8 +117,9 @@ impl StorageClient for CephClient {
         Ok(images)
     }
 
-    async fn inspect(&self, foreign_image: &str) -> Result<u64, SharedPoolError> {
-        Ok(self.worker().await?.inspect(foreign_image).await?)
+    async fn inspect(&self, foreign_image: &str) -> Result<ForeignImage, SharedPoolError> {
+        let (size, first_bytes) = self.worker().await?.inspect(foreign_image).await?;
+        Ok(ForeignImage { size, first_bytes })
     }
 
     async fn open(&self, request: OpenRequest<'_>) -> Result<TakenImage, SharedPoolError> {

@@ -16,10 +16,6 @@ pub enum SharedPoolError {
     NotGateway,
     #[error("the storage does not shut a host out when another takes over")]
     FenceFailed,
-    #[error(
-        "it is not a raw image, and only those can be adopted; import it without --adopt, or convert it with qemu-img"
-    )]
-    NotRaw,
     #[error("its metadata is missing, so another program has replaced it; put the original back, or import it anew")]
     NoActivityLog,
     #[error("{}", pollux_wire::rpc_error_codes::error_chain(.0))]

@@ -19,7 +19,7 @@ use pollux_state::{
 use super::{
     error::SharedPoolError,
     image_names::{image_prefix, parse_image_name},
-    storage_client::{IfMissing, OpenRequest, StorageClient, TakenImage},
+    storage_client::{ForeignImage, IfMissing, OpenRequest, StorageClient, TakenImage},
 };
 use crate::NodeStorage;
 
@@ -63,11 +63,15 @@ impl NodeStorage {
         Ok(images.iter().any(|image| parse_image_name(storage, image).is_some()))
     }
 
-    /// Checks that another program's image can be adopted, and is not in use. Returns its size in bytes.
+    /// Checks that another program's image can be adopted, and is not in use.
     ///
     /// # Errors
     /// See [`SharedPoolError`].
-    pub async fn inspect_foreign_image(&self, storage: &SharedStorage, image: &str) -> Result<u64, SharedPoolError> {
+    pub async fn inspect_foreign_image(
+        &self,
+        storage: &SharedStorage,
+        image: &str,
+    ) -> Result<ForeignImage, SharedPoolError> {
         self.inner.shared_clients.get(storage).inspect(image).await
     }
 }

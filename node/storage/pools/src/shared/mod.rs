@@ -26,3 +26,4 @@ pub use error::SharedPoolError;
 pub use fence_test::FenceTest;
 pub(crate) use gateway::Gateways;
 pub(crate) use pool_probe::PoolProbes;
+pub use storage_client::ForeignImage;

@@ -5,17 +5,13 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use pollux_disk::SidecarKind;
-use pollux_nfs::{NfsClient, NfsControl, NfsOpenRequest, NfsReplica, NfsSpace};
+use pollux_nfs::{ForeignFile, NfsClient, NfsControl, NfsOpenRequest, NfsReplica, NfsSpace};
 
 use super::{
     error::SharedPoolError,
-    storage_client::{IfMissing, ImageControl, ImageData, OpenRequest, StorageClient, TakenImage},
+    storage_client::{ForeignImage, IfMissing, ImageControl, ImageData, OpenRequest, StorageClient, TakenImage},
 };
 use crate::PoolCapacity;
-
-/// The first bytes of qcow2, QED, VMDK, its descriptor, VHDX, a dynamic VHD, and VDI.
-const IMAGE_SIGNATURES: [&[u8]; 7] =
-    [b"QFI\xfb", b"QED\0", b"KDMV", b"# Disk DescriptorFile", b"vhdxfile", b"conectix", b"<<< "];
 
 #[async_trait]
 impl StorageClient for NfsClient {
@@ -25,7 +21,7 @@ impl StorageClient for NfsClient {
         let space = space.map(|NfsSpace { used, free }| PoolCapacity::of_shared_pool(used, free)).unwrap_or_default();
         // Other refusals of the marker, as by a full server, say nothing about the files that are open.
         let is_in_grace_period = self.is_in_grace_period().await.unwrap_or(false);
-        Ok(PoolCapacity { is_in_grace_period, ..space })
+        Ok(PoolCapacity { is_in_grace_period, server: Some(self.server_owner().await?), ..space })
     }
 
     async fn set_marked(&self, is_marked: bool) -> Result<(), SharedPoolError> {
@@ -36,12 +32,9 @@ impl StorageClient for NfsClient {
         Ok(self.list(prefix).await?)
     }
 
-    async fn inspect(&self, foreign_image: &str) -> Result<u64, SharedPoolError> {
-        let file = self.inspect(foreign_image).await?;
-        if IMAGE_SIGNATURES.iter().any(|signature| file.first_bytes.starts_with(signature)) {
-            return Err(SharedPoolError::NotRaw);
-        }
-        Ok(file.size)
+    async fn inspect(&self, foreign_image: &str) -> Result<ForeignImage, SharedPoolError> {
+        let ForeignFile { size, first_bytes } = self.inspect(foreign_image).await?;
+        Ok(ForeignImage { size, first_bytes })
     }
 
     /// There is no wait for a release, since fencing leaves nothing behind on the server.

@@ -24,14 +24,23 @@ pub(super) trait StorageClient: Send + Sync {
     /// The images whose names begin with `prefix`.
     async fn list(&self, prefix: &str) -> Result<Vec<String>, SharedPoolError>;
 
-    /// Checks that another program's image can be adopted, and is not in use. Returns its size in bytes.
-    async fn inspect(&self, foreign_image: &str) -> Result<u64, SharedPoolError>;
+    /// Checks that another program's image can be adopted, and is not in use.
+    async fn inspect(&self, foreign_image: &str) -> Result<ForeignImage, SharedPoolError>;
 
     /// Becomes the gateway of an image. No earlier gateway can change what is read or written from here on.
     async fn open(&self, request: OpenRequest<'_>) -> Result<TakenImage, SharedPoolError>;
 
     /// Deletes an image, if it exists, whoever has it open.
     async fn delete(&self, image: &str) -> Result<(), SharedPoolError>;
+}
+
+/// An image of another program.
+#[derive(Debug)]
+pub struct ForeignImage {
+    /// In bytes.
+    pub size: u64,
+    /// Enough of its content to tell its format.
+    pub first_bytes: Vec<u8>,
 }
 
 #[derive(Debug, Clone, Copy)]

@@ -12,8 +12,11 @@ use crate::{
     sys::{Image, OBJECT_MAP},
 };
 
-/// Checks that an image can be adopted, and returns its size in bytes.
-pub(super) fn inspect(pool: ConnectedPool, name: &str) -> Result<u64, RbdError> {
+/// The bytes of an image by which its format can be told.
+const FIRST_BYTES: u32 = 4096;
+
+/// Checks that an image can be adopted. Returns its size in bytes, and its first bytes.
+pub(super) fn inspect(pool: ConnectedPool, name: &str) -> Result<(u64, Vec<u8>), RbdError> {
     if let Some(client) = open_read_only(pool, name)?.any_watcher().context("list the image's users")? {
         return Err(RbdError::InUse(client));
     }
@@ -36,18 +39,19 @@ pub(super) fn inspect(pool: ConnectedPool, name: &str) -> Result<u64, RbdError> 
     image.id().context("read the image's ID")?;
     let size = image.size().context("read the image's size")?;
     // Its data may be in another pool, or in a parent there.
-    read_first_byte(&image).context("read the image's data, which may be in another pool")?;
-    Ok(size)
+    let first_bytes = read_first_bytes(&image, size).context("read the image's data, which may be in another pool")?;
+    Ok((size, first_bytes))
 }
 
-fn read_first_byte(image: &Image) -> Result<(), Errno> {
+fn read_first_bytes(image: &Image, size: u64) -> Result<Vec<u8>, Errno> {
+    let bytes = u32::try_from(size).map_or(FIRST_BYTES, |size| size.min(FIRST_BYTES));
     let (sender, done) = mpsc::sync_channel(1);
-    let read = IoRequest { tag: 0, kind: IoKind::Read, offset: 0, bytes: 1 };
-    image.submit(read, BufferPool::default().take(1), move |result, _| {
+    let read = IoRequest { tag: 0, kind: IoKind::Read, offset: 0, bytes };
+    image.submit(read, BufferPool::default().take(bytes as usize), move |result, data| {
         // The receiver waits below.
-        let _ = sender.send(result);
+        let _ = sender.send(result.map(|_| data.to_vec()));
     });
-    done.recv().unwrap_or(Err(Errno::CANCELED)).map(drop)
+    done.recv().unwrap_or(Err(Errno::CANCELED))
 }
 
 /// Renames an image, unless an earlier attempt has. The rename comes last, so a failure leaves it to its old owner.

@@ -20,7 +20,9 @@ const REQUIRED_IMAGE_SETTINGS: [(&str, &str); 4] = [
 ];
 
 /// They take precedence over the monitors' central configuration.
-const CLIENT_SETTINGS: [(&str, &str); 9] = [
+const CLIENT_SETTINGS: [(&str, &str); 10] = [
+    // By default Ceph encrypts only the traffic with its monitors, and not the guests' data.
+    ("ms_client_mode", "secure crc"),
     // The same policy, for the other objects.
     ("rados_replica_read_policy", "default"),
     // A request that has timed out could still take effect, after its successor.

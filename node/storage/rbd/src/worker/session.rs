@@ -74,7 +74,8 @@ impl Session {
                 pool.create_image(&image, size)?
             }
             (ControlRequest::Inspect { image }, SessionState::Connected(pool)) => {
-                return Ok((ControlReply::Size(adoption::inspect(*pool, &image)?), Vec::new()));
+                let (size, first_bytes) = adoption::inspect(*pool, &image)?;
+                return Ok((ControlReply::Size(size), first_bytes));
             }
             (ControlRequest::Adopt { from, to }, SessionState::Connected(pool)) => adoption::adopt(*pool, &from, &to)?,
             (ControlRequest::Open { image, claim }, SessionState::Connected(pool)) => {

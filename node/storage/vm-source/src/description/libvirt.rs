@@ -233,6 +233,7 @@ fn add_disk(vm: &mut SourceVm, disk: &Element, has_virtio_scsi: bool) {
         size: None,
         // libvirt does not probe: without a format the disk is raw.
         is_raw: matches!(disk.child("driver").attribute("type"), "" | "raw"),
+        is_shared: disk.child("shareable").exists() || disk.child("readonly").exists(),
         bus,
         serial: if serial.is_empty() { None } else { Some(serial.to_owned()) },
         backing_chain: backing_chain(disk),

@@ -219,7 +219,8 @@ fn disk(vm: &mut SourceVm, slot: &str, value: &str, bus: DiskBus) -> Option<Sour
     let is_raw = options.get("format").map_or(!has_format_extension, |format| format == "raw");
     let serial = options.get("serial").map(|serial| percent_decode_str(serial).decode_utf8_lossy().into_owned());
     let size = options.get("size").and_then(disk_bytes);
-    Some(SourceDisk { slot: slot.to_owned(), content, size, is_raw, bus, serial, ..SourceDisk::default() })
+    let is_shared = options.is_on("ro");
+    Some(SourceDisk { slot: slot.to_owned(), content, size, is_raw, is_shared, bus, serial, ..SourceDisk::default() })
 }
 
 /// Parses a size such as `32G`.
