@@ -22,12 +22,12 @@ use serde::{Deserialize, Serialize};
 use crate::{
     UnixMs,
     collections::{Indexed, IndexedTable, Table},
-    id::{NodeId, Owner, VmId},
+    id::{Generation, NodeId, Owner, PoolId, VmId},
     limits::BACKUP_CLOCK_SKEW_MS_MAX,
     vm::Vm,
 };
 
-pub use crate::backup_ids::{BackupJobId, BackupTaskId, RepositoryId, SecretsId};
+pub use crate::backup_ids::{BackupIdentity, BackupJobId, BackupTaskId, RepositoryId, SecretsId};
 
 /// The cluster's backup repositories, jobs and tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,7 +75,7 @@ pub struct RepositoryDamage {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupInventory {
     /// The backups, by their IDs.
-    pub backups: Table<u64, RecordedBackup>,
+    pub backups: IndexedTable<u64, RecordedBackup>,
     /// Rises whenever backups are forgotten. A listing from before that may have some that are deleted by now.
     pub version: u64,
 }
@@ -85,6 +85,36 @@ pub struct BackupInventory {
 pub struct RecordedBackup {
     /// The VM's name at that time.
     pub vm: String,
+    /// The moment that its disks show.
+    pub time: UnixMs,
+    /// Its VM. `None`: an older version recorded it, and no prune or verification has looked at it since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub identity: Option<BackupIdentity>,
+}
+
+/// The properties by which recorded backups are indexed.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RecordedBackupTerm {
+    /// Its VM.
+    Of(BackupIdentity),
+    /// Its time, if its VM is not recorded.
+    Unidentified(UnixMs),
+}
+
+impl Indexed for RecordedBackup {
+    type Term = RecordedBackupTerm;
+
+    fn terms(&self) -> Vec<RecordedBackupTerm> {
+        Vec::from([self.identity.map_or(RecordedBackupTerm::Unidentified(self.time), RecordedBackupTerm::Of)])
+    }
+}
+
+/// The backup from which a VM is restored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreOrigin {
+    /// The VM that was backed up.
+    pub identity: BackupIdentity,
+    pub repository: RepositoryId,
     /// The moment that its disks show.
     pub time: UnixMs,
 }
@@ -106,6 +136,9 @@ pub struct RepositorySettings {
     pub as_of: Option<UnixMs>,
     /// The time after which unresponsive storage counts as failed, in milliseconds.
     pub timeout_ms: u64,
+    /// An admin has accepted that its directory is in memory, or on the file system of a pool.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub allows_unsafe_storage: bool,
 }
 
 /// Backups on a schedule.
@@ -177,7 +210,7 @@ pub struct RestoreTestSettings {
 pub struct BackupTask {
     pub id: BackupTaskId,
     pub repository: RepositoryId,
-    /// The VM, for a backup or its restore test.
+    /// The VM, for a backup, its restore test or a rollback.
     pub vm: Option<VmId>,
     /// The job that it belongs to.
     pub job: Option<BackupJobId>,
@@ -218,6 +251,15 @@ pub enum BackupWork {
         #[serde(rename = "proof")]
         settings: RestoreTestSettings,
     },
+    /// Restore a backup into new volumes, and then give those to the VM in place of its own.
+    Rollback {
+        /// The backup's ID.
+        backup: u64,
+        /// The VM's generation at the time of the request. Another one means that its guest has run since.
+        generation: Generation,
+        /// The pools of the new volumes; empty: the runner chooses.
+        pools: Vec<PoolId>,
+    },
     /// Free the space of deleted backups.
     Prune,
     /// The same, without the delay that protects running restores.
@@ -234,7 +276,7 @@ pub enum BackupWork {
 pub enum BackupTaskResult {
     /// The backup is complete.
     BackedUp(BackupReport),
-    /// The restore test has passed, or the verification has found every backup complete.
+    /// The restore test has passed, the rollback is done, or the verification has found every backup complete.
     Passed,
     /// The repository is pruned.
     Pruned {
@@ -327,6 +369,27 @@ impl BackupInventory {
     }
 }
 
+impl BackupRepository {
+    /// The time of the newest backup of a VM that the inventory has, and that is not known to be damaged.
+    fn newest_recorded(&self, vm: BackupIdentity) -> Option<UnixMs> {
+        let backups = &self.inventory.backups;
+        let is_intact = |id: &u64| self.damage.as_ref().is_none_or(|damage| !damage.backups.contains(id));
+        let intact = backups.find_keys(RecordedBackupTerm::Of(vm)).into_iter().filter(is_intact);
+        intact.filter_map(|id| Some(backups.get(&id)?.time)).max()
+    }
+
+    /// True if it may have a backup of this time that [`Self::newest_recorded`] cannot find.
+    fn may_have_unidentified(&self, vm: BackupIdentity, time: UnixMs) -> bool {
+        let BackupInventory { backups, version } = &self.inventory;
+        if backups.find(RecordedBackupTerm::Unidentified(time)).next().is_some() {
+            return true;
+        }
+        // The inventory lacks the backups of older versions and of other clusters until it adopts them. Their absence
+        // says nothing, unless backups have been deleted.
+        *version == 0 && !backups.find(RecordedBackupTerm::Of(vm)).any(|backup| backup.time == time)
+    }
+}
+
 impl BackupJob {
     /// True if its last run is so far after `now` that one of the two comes from a wrong clock.
     #[must_use]
@@ -340,6 +403,15 @@ impl BackupWork {
     #[must_use]
     pub const fn is_prune(&self) -> bool {
         matches!(self, Self::Prune | Self::PruneNow)
+    }
+
+    /// The backup that it reads.
+    #[must_use]
+    pub const fn source(&self) -> Option<u64> {
+        match self {
+            Self::RestoreTest { backup, .. } | Self::Rollback { backup, .. } => Some(*backup),
+            Self::Backup { .. } | Self::Prune | Self::PruneNow | Self::Verify { .. } => None,
+        }
     }
 
     /// Its kind, in which the two ways to prune do not differ.
@@ -434,11 +506,28 @@ impl Backups {
         tasks.filter_map(BackupTask::report).max_by_key(|report| report.time)
     }
 
-    /// The repository of a VM's newest backup, and the moment that it shows.
+    /// True if a rollback of the VM is queued or running.
     #[must_use]
-    pub fn newest_backup(&self, vm: &Vm) -> Option<(RepositoryId, UnixMs)> {
+    pub fn is_rolling_back(&self, vm: VmId) -> bool {
+        self.tasks_of(Some(vm)).any(|task| task.ended.is_none() && matches!(task.work, BackupWork::Rollback { .. }))
+    }
+
+    /// The moment that a VM's newest backup shows. Deleted and damaged ones do not count.
+    #[must_use]
+    pub fn newest_backup(&self, vm: &Vm) -> Option<UnixMs> {
+        let identity = vm.backup_identity();
+        let recorded = self.repositories.values().filter_map(|repository| repository.newest_recorded(identity));
+        let may_exist = |(repository, time): &(RepositoryId, UnixMs)| {
+            self.repositories.get(repository).is_some_and(|found| found.may_have_unidentified(identity, *time))
+        };
+        let remembered = self.remembered_backups(vm).filter(may_exist).map(|(_, time)| time);
+        recorded.chain(remembered).max()
+    }
+
+    /// The repository and the time of each backup that a VM or its tasks remember. They may have been deleted since.
+    pub(crate) fn remembered_backups(&self, vm: &Vm) -> impl Iterator<Item = (RepositoryId, UnixMs)> {
         let reported = self.tasks_of(Some(vm.id)).filter_map(|task| Some((task.repository, task.report()?.time)));
-        let earlier = vm.backup_before_deletion.filter(|(repository, _)| self.repositories.contains_key(repository));
-        reported.chain(earlier).max_by_key(|(_, time)| *time)
+        let earlier = vm.earlier_backup.filter(|(repository, _)| self.repositories.contains_key(repository));
+        reported.chain(earlier)
     }
 }

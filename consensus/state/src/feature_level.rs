@@ -182,6 +182,14 @@ pub const UNSAFE_POOLS_SINCE: u32 = 9;
 pub const QUIET_MIGRATIONS_SINCE: u32 = 8;
 /// An undeleted VM remembers its last backup.
 pub const UNDELETED_BACKUPS_SINCE: u32 = 8;
+/// A restored VM continues its original's backups, a VM can be rolled back to a backup, and repositories on unsafe
+/// storage need consent.
+pub const BACKUP_IDENTITIES_SINCE: u32 = 9;
+/// Jobs protect their backups, users with limits cannot lift an admin's limits on a VM, the last admin cannot lock
+/// themselves out, and a VM that goes to another team leaves its site.
+pub const TEAM_SAFEGUARDS_SINCE: u32 = 9;
+/// Hosts report the names in their HTTPS certificates, and the CA has a certificate that is limited to them.
+pub const NAME_CONSTRAINTS_SINCE: u32 = 9;
 /// The event of a VM's change names only that change, and a new name.
 pub const EXACT_CHANGE_EVENTS_SINCE: u32 = 8;
 /// There are shared pools, whose replicas have gateways.
@@ -467,9 +475,12 @@ fn access_command_level(command: &AccessCommand) -> u32 {
     command.level()
 }
 
-/// The cluster level that a backup command needs. Two settings are newer than their commands, and older daemons would
+/// The cluster level that a backup command needs. Some settings are newer than their commands, and older daemons would
 /// skip them.
 fn backup_command_level(command: &BackupCommand) -> u32 {
+    if command.needs_backup_identities() {
+        return BACKUP_IDENTITIES_SINCE;
+    }
     if let BackupCommand::RestoreVm { spec, .. } = command
         && spec.disk_layout.is_some()
     {
@@ -559,6 +570,9 @@ impl LogEntryApplier<'_> {
         if common > self.state.level {
             if self.state.level < MEMORY_BUDGETS_SINCE && common >= MEMORY_BUDGETS_SINCE {
                 self.fit_budgets_to_lockstep_vms();
+            }
+            if self.state.level < TEAM_SAFEGUARDS_SINCE && common >= TEAM_SAFEGUARDS_SINCE {
+                self.protect_backups_of_all_jobs();
             }
             self.state.level = common;
             let text = format!("all nodes support level {common}; older versions of pollux can no longer participate");

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub use self::spec::{VmSpec, VmSpecChange};
 use crate::{
     UnixMs,
-    backup_ids::RepositoryId,
+    backup_ids::{BackupIdentity, RepositoryId},
     failure_detector::DOWN_AFTER_MS,
     hot_add::{DimmSlots, VmSize},
     id::{Generation, MacAddr, NodeId, OpId, Owner, VmId, VolumeId},
@@ -19,6 +19,7 @@ use crate::{
     unprotected_time::UnprotectedTime,
     vlan::VlanTrunk,
     vm_generation_id::VmGenerationId,
+    vm_limits::VmLimits,
 };
 
 /// The action when a guest's watchdog expires.
@@ -512,9 +513,16 @@ pub struct Vm {
     /// stopped or emulated, or has booted below [`GUEST_TSC_SINCE`](crate::feature_level::GUEST_TSC_SINCE).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tsc_khz: Option<u32>,
-    /// The repository and the time of its newest backup when it went to the recycle bin, which removes its tasks.
+    /// The repository and the time of a backup that none of its tasks reports: the one that it was restored from, or
+    /// its newest when it went to the recycle bin.
+    #[serde(rename = "backup_before_deletion", default, skip_serializing_if = "Option::is_none")]
+    pub earlier_backup: Option<(RepositoryId, UnixMs)>,
+    /// Its identity in backups, unless that consists of its own ID and creation time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub backup_before_deletion: Option<(RepositoryId, UnixMs)>,
+    pub assigned_backup_identity: Option<BackupIdentity>,
+    /// The limits that users with limits cannot lift. `None`: all that it has, since no such user has set one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub imposed_limits: Option<Box<VmLimits>>,
 }
 
 /// A requested reboot.
@@ -525,6 +533,12 @@ pub struct PendingReboot {
 }
 
 impl Vm {
+    /// The identity that its backups carry.
+    #[must_use]
+    pub fn backup_identity(&self) -> BackupIdentity {
+        self.assigned_backup_identity.unwrap_or(BackupIdentity(self.id, self.created_at))
+    }
+
     /// The node that runs it, or else its home.
     #[must_use]
     pub fn location(&self) -> NodeId {

@@ -143,7 +143,7 @@ fn create_image(path: &Path, mib: u64) -> Result<()> {
 fn with_repository(testbed: &BenchTestbed, work: impl FnOnce() -> Result<()>) -> Result<()> {
     let vault = testbed.files.join("vault");
     fs::create_dir(&vault)?;
-    testbed.pollux(&["repo", "add", "vault", &vault.to_string_lossy()])?;
+    testbed.pollux(&["repo", "add", "vault", &vault.to_string_lossy(), "--allow-unsafe-storage"])?;
     work()?;
     testbed.pollux(&["repo", "remove", "vault", "--force"])?;
     Ok(fs::remove_dir_all(vault)?)

@@ -18,7 +18,11 @@ pub(crate) fn add_vault(cluster: &TestCluster, dir: &std::path::Path) -> PathBuf
     let vault = dir.join("vault");
     let sheet = dir.join("sheet");
     fs::create_dir(&vault).unwrap();
-    fs::write(&sheet, cluster.run("n1", &format!("repo add vault {}", vault.display())).code(exit::OK).out).unwrap();
+    fs::write(
+        &sheet,
+        cluster.run("n1", &format!("repo add vault {} --allow-unsafe-storage", vault.display())).code(exit::OK).out,
+    )
+    .unwrap();
     let _: Value = cluster.run("n1", &format!("repo confirm vault --key {}", sheet.display())).json();
     sheet
 }
@@ -224,7 +228,7 @@ fn full_repository_and_memory_limit_fail_only_the_backup() {
     let cluster = TestCluster::start(1);
     cluster.restart_with("n1", &["--backup-memory", "64M"]);
     let dir = tempfile::tempdir().unwrap();
-    let add = format!("repo add vault {}", dir.path().display());
+    let add = format!("repo add vault {} --allow-unsafe-storage", dir.path().display());
     cluster.run("n1", &add).assert_refused(exit::CONFLICT, &["has crashed", "memory allocation", "--backup-memory"]);
     cluster.restart_with("n1", &[]);
     let (guest, boot) = cluster.boot_with_volume("64M", &["n1"]);
@@ -232,8 +236,8 @@ fn full_repository_and_memory_limit_fail_only_the_backup() {
     guest.start_disk_workload(BLOCKS, 50);
     let disk = cluster.small_pool("n1", 64 << 20);
     fs::create_dir(disk.directory().join("vault")).unwrap();
-    let _: Value =
-        cluster.run("n1", &format!("repo add vault {}/{SMALL_POOL}/vault", cluster.dir("n1").display())).json();
+    let add = format!("repo add vault {}/{SMALL_POOL}/vault --allow-unsafe-storage", cluster.dir("n1").display());
+    let _: Value = cluster.run("n1", &add).json();
 
     disk.fill();
     cluster.run("n1", "backup create web").assert_refused(exit::FAILED, &["repository vault", "full"]);

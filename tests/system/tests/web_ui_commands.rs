@@ -182,7 +182,7 @@ fn populate(cluster: &TestCluster, dir: &Path) {
 
     for name in ["vault", "unconfirmed"] {
         fs::create_dir(dir.join(name)).unwrap();
-        run(&format!("repo add {name} {}", dir.join(name).display()));
+        run(&format!("repo add {name} {} --allow-unsafe-storage", dir.join(name).display()));
     }
     run("backup job create nightly --vms all --except off --to vault --at 02:00");
     run("backup create off --to vault");

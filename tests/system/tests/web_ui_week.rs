@@ -135,6 +135,7 @@ impl Administrator<'_> {
         self.browser.open("/backups");
         self.browser.press("Add repository");
         self.browser.fill("Name", "vault");
+        self.browser.fill("Accept a directory", "yes");
         self.browser.fill("Location", &format!("{}{ENTER}", vault.display()));
         self.browser.wait_for_text("Without this recovery key");
         let key = self.browser.eval("document.querySelector('dialog .outlook code').textContent");
@@ -175,9 +176,9 @@ impl Administrator<'_> {
         self.browser.wait_for_text("Make template");
         self.browser.open("/backups/web");
         send_dialog(&self.browser, "Restore", &[("Type web", "web")]);
-        self.browser.click("//a[.='Open web']");
-        self.wait_for_page("/vms/web");
-        self.expect("vm show web", "/tags", &json!([]));
+        self.expect("vm undelete", "/0/name", &json!("web"));
+        self.find("web", "/vms/web");
+        self.expect("vm show web", "/tags", &json!(["broken"]));
     }
 
     fn clone_and_clean_up(&self) {

@@ -6,6 +6,7 @@ use std::{
     fmt,
     num::ParseIntError,
     ops::{Bound, RangeBounds},
+    os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
     str::FromStr,
     sync::{Arc, OnceLock},
@@ -385,7 +386,8 @@ fn open_in_directory(directory: &Path, known: Option<RaftStoreId>) -> Result<(Da
 
     let directory_failed =
         |error: std::io::Error| RaftStoreError::Directory { path: directory.to_owned(), reason: error.to_string() };
-    std::fs::create_dir_all(directory).map_err(directory_failed)?;
+    // The log has the settings and the notes of all VMs.
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(directory_failed)?;
     let reserve = Arc::new(RaftLogSpaceReserve::new(directory));
     let backend = PreallocatedRaftLogFile::open(&file, reserve)?;
     let database = builder().create_with_backend(backend).map_err(|error| open_failed(&name, &error))?;

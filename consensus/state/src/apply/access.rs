@@ -8,6 +8,7 @@ use crate::{
     access_role::AccessRole,
     access_scope::AccessScope,
     command::{AccessCommand, ApplyOutcome, Refusal},
+    feature_level::TEAM_SAFEGUARDS_SINCE,
     limits::{CERTIFICATE_MAX, NAME_MAX, USERS_MAX},
     text_sanitizing::clip,
     validation::check_name,
@@ -16,6 +17,7 @@ use crate::{
 impl LogEntryApplier<'_> {
     pub(super) fn apply_access_command(&mut self, command: &AccessCommand) -> ApplyResult {
         self.check_may_change_access(command)?;
+        let before = self.state.access.clone();
         let text = match command {
             AccessCommand::AddUser { name, role, key, scope } => self.add_user(name, *role, *key, scope.as_deref())?,
             AccessCommand::SetRole { name, role, scope } => self.set_role(name, *role, scope.as_deref())?,
@@ -46,6 +48,11 @@ impl LogEntryApplier<'_> {
             AccessCommand::MoveClientSecret { secret } => return self.move_client_secret(*secret),
         };
 
+        if let Err(refusal) = self.check_an_admin_remains() {
+            self.state.access = before;
+            return Err(refusal);
+        }
+
         // The change may have revoked a key, and the sessions of that key end with it.
         self.end_stale_sessions();
         self.record_event(EventSubject::default(), text);
@@ -67,6 +74,21 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::invalid("user", format!("{} is not an admin", clip(name, NAME_MAX))));
         }
         Ok(())
+    }
+
+    /// Refuses a remote change after which nobody could manage the cluster remotely. Whoever is at a host's socket can
+    /// undo their own.
+    fn check_an_admin_remains(&self) -> Result<(), Refusal> {
+        let access = &self.state.access;
+        // A user of single sign-on is an admin only for as long as a group makes them one.
+        let has_key = access.users.values().any(|user| user.is_cluster_admin() && user.provider_subject.is_none());
+        let mut groups = access.single_sign_on.iter().flat_map(|settings| &settings.groups);
+        let has_group = groups.any(|group| group.role == AccessRole::Admin && group.scope.is_unlimited());
+        if has_key || has_group || self.proposal.user.is_none() || self.state.level < TEAM_SAFEGUARDS_SINCE {
+            return Ok(());
+        }
+        let why = "no admin without limits would remain; add another first, or run the command on a host";
+        Err(Refusal::Forbidden(why.into()))
     }
 
     /// Adds a user who signs in with a key. Returns the text of the event, like the other changes to users.

@@ -6,7 +6,7 @@ use super::{ApplyResult, LogEntryApplier};
 use crate::{
     backup::{BackupInventory, BackupTask, RecordedBackup, RepositoryDamage, RepositoryId},
     command::{ApplyOutcome, Refusal},
-    feature_level::BACKUP_INVENTORY_SINCE,
+    feature_level::{BACKUP_IDENTITIES_SINCE, BACKUP_INVENTORY_SINCE},
     limits::{DAMAGED_BACKUPS_MAX, INVENTORY_BACKUPS_MAX, NAME_MAX},
     text_sanitizing::{clip, sanitize},
 };
@@ -23,7 +23,8 @@ impl LogEntryApplier<'_> {
             return Ok(());
         }
 
-        let recorded = RecordedBackup { vm: vm.spec.name.clone(), time: report.time };
+        let identity = (self.state.level >= BACKUP_IDENTITIES_SINCE).then(|| vm.backup_identity());
+        let recorded = RecordedBackup { vm: vm.spec.name.clone(), time: report.time, identity };
         let is_full = self.state.backups.recorded_backups() >= INVENTORY_BACKUPS_MAX;
         let backups = &mut self.inventory_mut(task.repository)?.backups;
         backups.insert(report.backup, recorded);
@@ -46,14 +47,17 @@ impl LogEntryApplier<'_> {
         if self.writable_repository(id)?.inventory.version != expect {
             return Err(Refusal::wrong_backup_state("backups were deleted since the repository was listed"));
         }
-        if self.state.backups.recorded_backups() + found.len() > INVENTORY_BACKUPS_MAX {
+        // A backup that is recorded again, now with its identity, needs no room.
+        let known = &self.repository(id)?.inventory.backups;
+        let is_new = |(id, backup): &&(u64, RecordedBackup)| backup.identity.is_none() || !known.contains_key(id);
+        if self.state.backups.recorded_backups() + found.iter().filter(is_new).count() > INVENTORY_BACKUPS_MAX {
             return Err(Refusal::limit_reached("recorded backups", INVENTORY_BACKUPS_MAX));
         }
 
         let inventory = self.inventory_mut(id)?;
-        for (backup, RecordedBackup { vm, time }) in found {
+        for (id, backup) in found {
             // Another program may have written the name.
-            inventory.backups.insert(*backup, RecordedBackup { vm: clip(&sanitize(vm), NAME_MAX), time: *time });
+            inventory.backups.insert(*id, RecordedBackup { vm: clip(&sanitize(&backup.vm), NAME_MAX), ..*backup });
         }
         Ok(ApplyOutcome::Done)
     }

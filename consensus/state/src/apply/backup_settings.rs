@@ -44,8 +44,11 @@ impl LogEntryApplier<'_> {
             BackupCommand::RecordRestored { volume, generation, units, failure } => {
                 self.record_restored(*volume, *generation, units, failure.as_deref())
             }
-            BackupCommand::RestoreVm { spec, home, desired, original } => {
-                self.restore_vm(spec, *home, *desired, *original)
+            BackupCommand::RestoreVm { spec, home, desired, original, origin } => {
+                self.restore_vm(spec, *home, *desired, *original, *origin)
+            }
+            BackupCommand::RollBackVm { vm, expected_generation, spec, volume_names, task } => {
+                self.roll_back_vm(*vm, *expected_generation, spec, volume_names, *task)
             }
             BackupCommand::AdoptBackups { repository, expected_version, backups } => {
                 self.adopt_backups(*repository, *expected_version, backups)
@@ -261,6 +264,16 @@ impl LogEntryApplier<'_> {
             check_restore_test(proof)?;
         }
         Ok(())
+    }
+
+    /// Older versions left a job's backups unprotected unless told otherwise, so that setting shows no intent.
+    pub(crate) fn protect_backups_of_all_jobs(&mut self) {
+        let jobs: Vec<_> = self.state.backups.jobs.keys().copied().collect();
+        for id in jobs {
+            if let Some(job) = self.state.backups.jobs.get_mut(&id) {
+                job.settings.protects_backups = true;
+            }
+        }
     }
 
     fn delete_backup_job(&mut self, id: BackupJobId) -> ApplyResult {

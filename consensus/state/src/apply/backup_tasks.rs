@@ -61,7 +61,7 @@ impl ClusterState {
             if vm.display_phase().migration().is_some() {
                 return Some("the VM is migrating");
             }
-            if self.restoring_volume_of(&vm.spec).is_some() {
+            if self.restoring_volume_of(&vm.spec).is_some() || self.backups.is_rolling_back(vm.id) {
                 return Some("the VM is being restored");
             }
         }
@@ -97,6 +97,7 @@ impl ClusterState {
         match task.work {
             BackupWork::Backup { .. } => format!("the backup{vm} to {repository}"),
             BackupWork::RestoreTest { backup, .. } => format!("the restore test of backup {:08x}{vm}", backup >> 32),
+            BackupWork::Rollback { backup, .. } => format!("the rollback{vm} to backup {:08x}", backup >> 32),
             BackupWork::Prune | BackupWork::PruneNow => format!("the pruning of repository {repository}"),
             BackupWork::Verify { .. } => format!("the verification of repository {repository}"),
         }
@@ -153,6 +154,7 @@ impl LogEntryApplier<'_> {
         }
         match work {
             BackupWork::Backup { .. } if vm.is_none() => return Err(Refusal::invalid("vm", "a backup needs one")),
+            BackupWork::Rollback { generation, pools, .. } => self.check_new_rollback(vm, *generation, pools)?,
             BackupWork::Verify { percent: 101.. } => return Err(Refusal::invalid("percent", "give 0 to 100")),
             BackupWork::Backup { restore_test: Some(settings), .. } | BackupWork::RestoreTest { settings, .. } => {
                 check_restore_test(settings)?
@@ -164,7 +166,7 @@ impl LogEntryApplier<'_> {
         }
 
         let only_reads = match work {
-            BackupWork::RestoreTest { .. } => true,
+            BackupWork::RestoreTest { .. } | BackupWork::Rollback { .. } => true,
             // Older daemons refuse to verify a read-only repository, and every node must reach the same outcome.
             BackupWork::Verify { .. } => self.state.level >= BACKUP_INVENTORY_SINCE,
             BackupWork::Backup { .. } | BackupWork::Prune | BackupWork::PruneNow => false,
@@ -249,7 +251,7 @@ impl LogEntryApplier<'_> {
         self.end_backup_task(id, BackupTaskResult::Cancelled)
     }
 
-    fn end_backup_task(&mut self, id: BackupTaskId, result: BackupTaskResult) -> ApplyResult {
+    pub(super) fn end_backup_task(&mut self, id: BackupTaskId, result: BackupTaskResult) -> ApplyResult {
         let task = BackupTask { ended: Some((self.proposal.at, result)), ..self.active_backup_task(id)?.clone() };
         self.forget_outdated_results(&task);
         self.state.backups.tasks.insert(id, task.clone());
@@ -315,7 +317,7 @@ impl LogEntryApplier<'_> {
         self.state.backups.tasks.get(&id).ok_or(Refusal::NoSuchBackupTask(id))
     }
 
-    fn active_backup_task(&self, id: BackupTaskId) -> Result<&BackupTask, Refusal> {
+    pub(super) fn active_backup_task(&self, id: BackupTaskId) -> Result<&BackupTask, Refusal> {
         let task = self.backup_task(id)?;
         if task.ended.is_some() {
             Err(Refusal::wrong_backup_state(format!("task {} has already ended", id.0)))

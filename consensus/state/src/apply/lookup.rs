@@ -18,6 +18,8 @@ pub enum VmTerm {
     Name(String),
     /// The address of a connected NIC that it has, or gets at its next start.
     Mac(MacAddr),
+    /// Its identity in backups.
+    Backups(crate::backup::BackupIdentity),
     /// A node that has any role for it.
     Node(NodeId),
     /// Its home and its priority.
@@ -35,6 +37,7 @@ impl Indexed for Vm {
         let mut terms = vec![VmTerm::Name(self.spec.name.clone()), VmTerm::Home(self.home, self.spec.priority)];
         let nics = self.spec.nics.iter().chain(self.next_spec.iter().flat_map(|next| &next.nics));
         terms.extend(nics.filter(|nic| !nic.disconnected).map(|nic| VmTerm::Mac(nic.mac)));
+        terms.push(VmTerm::Backups(self.backup_identity()));
 
         if let Some((_, from, to)) = self.phase.migration() {
             terms.extend([from.node, to.node].map(VmTerm::Node));

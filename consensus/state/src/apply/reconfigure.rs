@@ -26,6 +26,9 @@ impl LogEntryApplier<'_> {
             return Err(Refusal::VmModified(vm.spec.name.clone()));
         }
 
+        let annotations = change.annotations.as_deref().map(|edit| self.with_handover(vm.spec.annotations(), edit));
+        let change = &VmSpecChange { annotations: annotations.map(Box::new), ..change.clone() };
+
         // `now` is for the running guest. `next` has the whole change, on top of earlier ones that still wait.
         let now = vm.spec.with_change(change.immediate_part());
         let next = vm.next_spec.as_deref().unwrap_or(&vm.spec).with_change(change.clone());
@@ -55,6 +58,10 @@ impl LogEntryApplier<'_> {
         } else {
             vm.spec = next;
         }
+        if let Some(limits) = &change.limits {
+            self.impose_limits(id, **limits)?;
+        }
+        self.hand_over_volumes(id, &old.annotations().managed_by)?;
 
         if let Some(text) = event {
             self.record_event(EventSubject::vm(id), text);

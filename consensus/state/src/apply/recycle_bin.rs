@@ -4,6 +4,7 @@ use alloc::{collections::BTreeSet, format, string::ToString, vec::Vec};
 
 use super::{ApplyResult, EventSubject, LogEntryApplier, lookup::VmTerm};
 use crate::{
+    backup::BackupIdentity,
     command::{ApplyOutcome, RecycleBinCommand, Refusal},
     feature_level::{PARTIAL_PURGES_SINCE, UNDELETED_BACKUPS_SINCE},
     id::{Generation, MacAddr, NodeId, PoolId, VmId, VolumeId},
@@ -39,7 +40,8 @@ impl LogEntryApplier<'_> {
     fn recycle_vm(&mut self, id: VmId) -> Result<(), Refusal> {
         let mut object = self.vm(id)?.clone();
         if self.state.level >= UNDELETED_BACKUPS_SINCE {
-            object.backup_before_deletion = self.state.backups.newest_backup(&object);
+            let newest = self.state.backups.remembered_backups(&object).max_by_key(|(_, time)| *time);
+            object.earlier_backup = newest;
         }
         self.delete_vm(id)?;
         self.state.recycle_bin.vms.insert(id, Deleted { at: self.proposal.at, object });
@@ -47,7 +49,7 @@ impl LogEntryApplier<'_> {
     }
 
     /// Moves a volume to the recycle bin. Snapshots, and volumes that lack some of their data, are deleted for good.
-    fn recycle_volume(&mut self, id: VolumeId, expect: Generation) -> Result<(), Refusal> {
+    pub(super) fn recycle_volume(&mut self, id: VolumeId, expect: Generation) -> Result<(), Refusal> {
         let mut object = self.volume(id)?.clone();
         self.delete_volume(id, expect)?;
         // An adopted image may have been renamed before anything else failed.
@@ -78,7 +80,13 @@ impl LogEntryApplier<'_> {
         self.check_new_vm(&spec, home)?;
 
         let text = format!("VM {name} was undeleted");
-        let vm = Vm { spec, home, ..deleted.object.clone() };
+        let mut vm = Vm { spec, home, ..deleted.object.clone() };
+        // Another VM has been restored from its backups, and continues them.
+        if self.state.vm_with_backup_identity(vm.backup_identity()).is_some() {
+            vm.assigned_backup_identity =
+                Some(BackupIdentity(id, self.proposal.at.max(vm.created_at.saturating_add(1))));
+            vm.earlier_backup = None;
+        }
         self.state.recycle_bin.vms.remove(&id);
         self.state.vms.insert(id, vm);
         self.assign_disks(id, Some(id));

@@ -2,10 +2,13 @@
 
 use alloc::{format, vec::Vec};
 
-use super::{ApplyResult, EventSubject, LogEntryApplier, lookup::VolumeTerm};
+use super::{
+    ApplyResult, EventSubject, LogEntryApplier,
+    lookup::{VmTerm, VolumeTerm},
+};
 use crate::{
     ClusterState,
-    backup::VmSelection,
+    backup::{BackupIdentity, RestoreOrigin, VmSelection},
     command::{ApplyOutcome, Refusal},
     id::{Generation, NodeId, PoolId, VmId, VolumeId},
     limits::{BACKUP_JOB_VMS_MAX, RESTORES_MAX},
@@ -17,6 +20,12 @@ use crate::{
 };
 
 impl ClusterState {
+    /// The VM whose backups have this identity.
+    #[must_use]
+    pub fn vm_with_backup_identity(&self, identity: BackupIdentity) -> Option<&Vm> {
+        self.vms.find(VmTerm::Backups(identity)).next()
+    }
+
     /// The volumes whose data is still arriving from a backup.
     pub fn restoring_volumes(&self) -> impl Iterator<Item = (&Volume, &VolumeRestore)> {
         self.volumes.find(VolumeTerm::Restoring).filter_map(|volume| Some((volume, volume.restore.as_deref()?)))
@@ -138,12 +147,20 @@ impl LogEntryApplier<'_> {
         home: NodeId,
         desired: DesiredVmState,
         original: Option<VmId>,
+        origin: Option<RestoreOrigin>,
     ) -> ApplyResult {
+        // Beside its original, the new VM is a copy with backups of its own.
+        let continued = origin.filter(|origin| self.state.vm_with_backup_identity(origin.identity).is_none());
         let deleted = original.filter(|id| !self.state.vms.contains_key(id));
         let created = self.create_vm(spec, home, desired)?;
         let id = self.state.last_vm_id;
         // `create_vm` drops the UUID, but a restored guest keeps the one that it had.
-        self.vm_mut(id)?.spec.uuid = spec.uuid;
+        let vm = self.vm_mut(id)?;
+        vm.spec.uuid = spec.uuid;
+        if let Some(RestoreOrigin { identity, repository, time }) = continued {
+            vm.assigned_backup_identity = Some(identity);
+            vm.earlier_backup = Some((repository, time));
+        }
         if let Some(deleted) = deleted {
             self.add_restored_vm_to_backup_jobs(deleted, id);
         }

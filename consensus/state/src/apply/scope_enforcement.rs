@@ -5,7 +5,10 @@
 
 use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 
-use super::{ApplyResult, LogEntryApplier, quotas::enforce_quotas, reserves::check_reserves};
+use super::{
+    ApplyResult, LogEntryApplier, imposed_limits::enforce_imposed_limits, quotas::enforce_quotas,
+    reserves::check_reserves,
+};
 use crate::{
     ClusterState, Refusal,
     access_scope::AccessScope,
@@ -29,7 +32,8 @@ impl LogEntryApplier<'_> {
         // `enforce_quotas` may also lower the limits and the priority of a changed VM.
         let checked = check_changes(&before, self.state, &scope, &grants)
             .and_then(|()| check_reserves(&before, self.state, &scope))
-            .and_then(|()| enforce_quotas(&before, self.state));
+            .and_then(|()| enforce_quotas(&before, self.state))
+            .and_then(|()| enforce_imposed_limits(&before, self.state, &scope));
         if let Err(refusal) = checked {
             *self.state = before;
             return Err(refusal);

@@ -160,7 +160,7 @@ impl LogEntryApplier<'_> {
     pub(super) fn annotate_volume(&mut self, id: VolumeId, change: &AnnotationChange) -> ApplyResult {
         let volume = self.volume(id)?;
         check_writable(volume)?;
-        let annotations = volume.annotations().clone().with_change(change.clone());
+        let annotations = volume.annotations().clone().with_change(self.with_handover(volume.annotations(), change));
         annotations.validate()?;
         if !annotations.notes.is_empty() {
             return Err(Refusal::wrong_volume_state(volume, "only VMs and images have notes"));

@@ -30,6 +30,11 @@ pub struct IndexedTable<K, V: Indexed> {
 impl<K: Ord + Copy, V: Indexed> IndexedTable<K, V> {
     /// The rows with this term, ordered by key.
     pub fn find(&self, term: V::Term) -> impl Iterator<Item = &V> + use<'_, K, V> {
+        self.find_keys(term).into_iter().filter_map(|key| self.rows.get(&key))
+    }
+
+    /// The keys of those rows.
+    pub fn find_keys(&self, term: V::Term) -> Vec<K> {
         // The index is sorted by term, then key. `None` sorts before every key, so the range begins at the term's first
         // row.
         let indexed = self.index.range((term.clone(), None)..).take_while(|(other, _)| *other == term);
@@ -43,7 +48,7 @@ impl<K: Ord + Copy, V: Indexed> IndexedTable<K, V> {
                 keys.insert(position, *lent);
             }
         }
-        keys.into_iter().filter_map(|key| self.rows.get(&key))
+        keys
     }
 
     /// The row with this key, for changing it. The caller may change the values by which it is indexed (its terms), so

@@ -9,7 +9,7 @@ use crate::{
     UnixMs,
     backup::{
         BackupJobId, BackupJobSettings, BackupTaskId, BackupTaskResult, BackupWork, RecordedBackup, RepositoryDamage,
-        RepositoryId, RepositorySettings,
+        RepositoryId, RepositorySettings, RestoreOrigin,
     },
     feature_level::{BACKUP_INVENTORY_SINCE, BACKUPS_SINCE},
     id::{Generation, Incarnation, NodeId, PoolId, VmId, VolumeId},
@@ -110,6 +110,23 @@ pub enum BackupCommand {
         desired: DesiredVmState,
         /// The VM that was backed up. If that is deleted, the jobs that name it get the new one, too.
         original: Option<VmId>,
+        /// The backup. The new VM continues the backups of its original, unless another VM does.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        origin: Option<RestoreOrigin>,
+    },
+    /// Give a stopped VM the hardware and the restored volumes of a backup. Its volumes go to the recycle bin, with a
+    /// VM that has its former settings.
+    RollBackVm {
+        vm: VmId,
+        /// Its generation when the rollback was requested.
+        #[serde(rename = "expect")]
+        expected_generation: Generation,
+        /// The VM in the backup, with the new volumes.
+        spec: Box<VmSpec>,
+        /// The names that the new volumes get.
+        volume_names: Vec<(VolumeId, String)>,
+        /// The task that ends with this entry. `None` in a dry run, which comes before the task and the data.
+        task: Option<BackupTaskId>,
     },
     /// Add backups that `proposer` has found in a repository to its inventory.
     AdoptBackups {
@@ -142,6 +159,22 @@ pub enum BackupCommand {
 }
 
 impl BackupCommand {
+    /// True if it uses anything that came with [`crate::feature_level::BACKUP_IDENTITIES_SINCE`].
+    pub(crate) fn needs_backup_identities(&self) -> bool {
+        if let Self::AdoptBackups { backups, .. } = self {
+            return backups.iter().any(|(_, backup)| backup.identity.is_some());
+        }
+        if let Self::AddRepository { settings, .. } | Self::ChangeRepository { settings, .. } = self {
+            return settings.allows_unsafe_storage;
+        }
+        matches!(
+            self,
+            Self::RestoreVm { origin: Some(_), .. }
+                | Self::RollBackVm { .. }
+                | Self::QueueBackupTask { work: BackupWork::Rollback { .. }, .. }
+        )
+    }
+
     /// The cluster level that this entry needs.
     #[must_use]
     pub const fn level(&self) -> u32 {

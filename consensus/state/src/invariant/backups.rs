@@ -5,6 +5,7 @@ use alloc::{format, string::ToString};
 use super::{CheckResult, ClusterStateTransition, require};
 use crate::{
     ClusterState,
+    apply::lookup::VmTerm,
     backup::BackupTask,
     command::{BackupCommand, Command},
 };
@@ -18,6 +19,11 @@ impl ClusterState {
                 && task.vm.is_none_or(|vm| self.vms.contains_key(&vm))
                 && task.job.is_none_or(|job| self.backups.jobs.contains_key(&job));
             require(is_whole, "a backup task's repository, VM and job exist", || format!("{task:?}"))?;
+        }
+
+        for vm in self.vms.values().filter(|vm| vm.assigned_backup_identity.is_some()) {
+            let is_unique = self.vms.find(VmTerm::Backups(vm.backup_identity())).count() == 1;
+            require(is_unique, "no two VMs share their backups", || vm.spec.name.clone())?;
         }
 
         for job in self.backups.jobs.values() {

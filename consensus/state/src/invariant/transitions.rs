@@ -299,6 +299,10 @@ fn expected_spec(old: &Vm, new: &Vm, transition: ClusterStateTransition<'_>) -> 
 
 /// A user has changed any setting of a stopped VM, or one that needs no restart.
 fn is_reconfiguration(old: &Vm, new: &Vm, transition: ClusterStateTransition<'_>) -> bool {
+    if matches!(transition.proposal.command, Command::Backup(crate::BackupCommand::RollBackVm { vm, .. }) if vm == old.id)
+    {
+        return old.phase.owner().is_none();
+    }
     if !matches!(transition.vm_command(), Some(&VmCommand::ChangeVm { vm, .. }) if vm == old.id) {
         return false;
     }

@@ -82,6 +82,12 @@ impl ClusterStateTransition<'_> {
     /// Checks that a volume that is gone was meant to go, and that nobody was using it.
     fn check_deleted_volume(&self, old: &Volume) -> CheckResult {
         let command = &self.proposal.command;
+        if let Command::Backup(BackupCommand::RollBackVm { vm, .. }) = command {
+            let is_stopped = self.before.vms.get(vm).is_some_and(|vm| vm.phase.owner().is_none());
+            let is_replaced = old.attached_vm == Some(*vm) && is_stopped && old.migration.is_none();
+            return require(is_replaced, "a rollback deletes only its stopped VM's volumes", || describe_volume(old));
+        }
+
         // An image's volumes go only with the whole image.
         let requested = if let Some(image) = &old.image {
             matches!(command, Command::Image(ImageCommand::DeleteImage { name }) if name == image)
@@ -140,7 +146,9 @@ impl ClusterStateTransition<'_> {
 
         // A snapshot is called `VOLUME@LABEL`, so it is also renamed with its volume.
         let is_renamed = matches!(self.volume_command(), Some(VolumeCommand::RenameVolume { volume, name })
-            if *volume == old.id && *name == new.name);
+            if *volume == old.id && *name == new.name)
+            || matches!(&self.proposal.command, Command::Backup(BackupCommand::RollBackVm { volume_names, .. })
+                if volume_names.contains(&(old.id, new.name.clone())));
         let rule = "a volume is renamed only on request";
         require(old.name == new.name || is_renamed || self.is_parent_renamed(new), rule, what)?;
         // `may_grow` also requires that this entry asks for it.
@@ -199,6 +207,8 @@ impl ClusterStateTransition<'_> {
                 // The VM must be the one that this entry creates.
                 user > self.before.last_vm_id
             }
+            (Command::Backup(BackupCommand::RollBackVm { vm, .. }), Some(user), None)
+            | (Command::Backup(BackupCommand::RollBackVm { vm, .. }), None, Some(user)) => *vm == user,
             (Command::RecycleBin(RecycleBinCommand::RecycleVm { vm }), Some(user), None) => *vm == user,
             (Command::RecycleBin(RecycleBinCommand::UndeleteVm { vm, .. }), None, Some(user)) => *vm == user,
             (Command::Vm(VmCommand::ChangeVm { vm, change }), Some(user), None)

@@ -5,9 +5,10 @@ use crate::{
     BackupCommand, RecycleBinCommand,
     backup::{
         BackupJobId, BackupJobSettings, BackupReport, BackupTask, BackupTaskId, BackupTaskResult, BackupWork,
-        RecordedBackup, RepositoryId, RepositorySettings, RestoreTestSettings, SecretsId, VmSelection,
+        RecordedBackup, RepositoryDamage, RepositoryId, RepositorySettings, RestoreOrigin, RestoreTestSettings,
+        SecretsId, VmSelection,
     },
-    feature_level::BACKUPS_SINCE,
+    feature_level::{BACKUP_INVENTORY_SINCE, BACKUPS_SINCE},
     limits::{BACKUP_ATTEMPTS_MAX, BACKUP_CLOCK_SKEW_MS_MAX},
     volume_restore::{MissingUnits, RESTORE_CHUNK_BYTES, VolumeRestore},
 };
@@ -27,6 +28,7 @@ pub(super) fn repository_settings(location: &str) -> RepositorySettings {
         object_lock_ms: None,
         as_of: None,
         timeout_ms: 60_000,
+        allows_unsafe_storage: false,
     }
 }
 
@@ -66,7 +68,7 @@ pub(super) fn backed_up(backup: u64) -> BackupTaskResult {
 }
 
 pub(super) fn adopt(expected_version: u64, backup: u64) -> BackupCommand {
-    let backups = vec![(backup, RecordedBackup { vm: "web".into(), time: NOON })];
+    let backups = vec![(backup, RecordedBackup { vm: "web".into(), time: NOON, identity: None })];
     BackupCommand::AdoptBackups { repository: VAULT, expected_version, backups }
 }
 
@@ -180,7 +182,7 @@ fn undeleted_vm_remembers_its_last_backup() {
             N1,
             RecycleBinCommand::UndeleteVm { vm: WEB, name: "web".into(), home: N1, spare_macs: Vec::new() },
         );
-        assert_eq!(cluster.state.backups.newest_backup(cluster.web()), Some((VAULT, NOON + 4)));
+        assert_eq!(cluster.state.backups.newest_backup(cluster.web()), Some(NOON + 4));
     }
 }
 
@@ -260,7 +262,10 @@ fn restore_test_joins_no_other_vm_and_no_network() {
     let spec = VmSpec { disks: vec![AttachedDisk::data(volume)], ..spec("proof") };
     let create = Command::CreateVm { spec: spec.clone(), home: N1, desired: STOP };
     cluster.refuse_with(N1, create, "belongs to a restore test");
-    cluster.accept(N1, BackupCommand::RestoreVm { spec: spec.into(), home: N1, desired: STOP, original: None });
+    cluster.accept(
+        N1,
+        BackupCommand::RestoreVm { spec: spec.into(), home: N1, desired: STOP, original: None, origin: None },
+    );
     let vm = cluster.state.last_vm_id;
     let expect = cluster.state.volumes[&volume].generation;
     cluster.refuse_with(N1, VolumeCommand::DetachVolume { vm, volume, expect }, "belongs to a restore test");
@@ -378,4 +383,134 @@ fn recovery_halts_a_restore_whose_progress_it_may_have_lost() {
     let recovered = cluster.state.recover(LogEntryPosition { index: 1_000, term: 9 }, &recovery).unwrap();
     assert!(recovered.volumes[&volume].restore.as_ref().is_some_and(|restore| restore.is_halted));
     assert!(recovered.not_ready_reason(volume).is_some_and(|why| why.contains("restore the backup again")));
+}
+
+impl ClusterStateFixture {
+    fn back_up_web(&mut self, backup: u64) {
+        let work = BackupWork::Backup { full: false, restore_test: None };
+        self.accept(N1, BackupCommand::QueueBackupTask { repository: VAULT, vm: Some(WEB), work });
+        self.run_newest_task(backed_up(backup));
+    }
+
+    fn forget(&mut self, backup: u64) {
+        self.accept(N1, BackupCommand::ForgetBackups { repository: VAULT, backups: vec![backup] });
+    }
+
+    fn newest_backup_of(&self, vm: VmId) -> Option<u64> {
+        self.state.backups.newest_backup(&self.state.vms[&vm]).map(|time| time - NOON)
+    }
+}
+
+#[test]
+fn deleted_and_damaged_backups_are_not_the_last_backup() {
+    let mut cluster = with_job();
+    for backup in 1..=3 {
+        cluster.back_up_web(backup);
+    }
+    assert_eq!(cluster.newest_backup_of(WEB), Some(3));
+
+    let damage = Some(RepositoryDamage { what: "a pack is lost".into(), backups: [3].into() });
+    cluster.accept(N1, BackupCommand::RecordRepositoryDamage { repository: VAULT, damage });
+    assert_eq!(cluster.newest_backup_of(WEB), Some(2));
+
+    cluster.forget(3);
+    cluster.forget(2);
+    assert_eq!(cluster.newest_backup_of(WEB), Some(1));
+    cluster.forget(1);
+    assert_eq!(cluster.newest_backup_of(WEB), None);
+}
+
+#[test]
+fn backup_that_an_older_version_recorded_counts_until_it_is_deleted() {
+    let mut cluster = with_job_at(BACKUP_INVENTORY_SINCE);
+    cluster.back_up_web(1);
+    cluster.back_up_web(2);
+    cluster.forget(1);
+    assert_eq!(cluster.state.backups.repositories[&VAULT].inventory.backups[&2].identity, None);
+    assert!(!cluster.state.backups.jobs[&NIGHTLY].settings.protects_backups);
+
+    cluster.restart_all_at(LEVEL);
+    assert!(cluster.state.backups.jobs[&NIGHTLY].settings.protects_backups, "the upgrade protects them");
+    assert_eq!(cluster.newest_backup_of(WEB), Some(2));
+    cluster.forget(2);
+    assert_eq!(cluster.newest_backup_of(WEB), None);
+}
+
+#[test]
+fn only_one_vm_continues_the_backups_of_a_deleted_one() {
+    let mut cluster = with_job();
+    cluster.back_up_web(1);
+    let origin = Some(RestoreOrigin { identity: cluster.web().backup_identity(), repository: VAULT, time: NOON + 1 });
+    let restore = |cluster: &mut ClusterStateFixture, name: &str| {
+        let spec = VmSpec { nics: Vec::new(), ..spec(name) }.into();
+        cluster.accept(N1, BackupCommand::RestoreVm { spec, home: N1, desired: STOP, original: Some(WEB), origin });
+        cluster.state.last_vm_id
+    };
+
+    let copy = restore(&mut cluster, "copy");
+    cluster.accept(N1, RecycleBinCommand::RecycleVm { vm: WEB });
+    let successor = restore(&mut cluster, "web");
+    cluster.accept(N1, RecycleBinCommand::UndeleteVm { vm: WEB, name: "old".into(), home: N1, spare_macs: Vec::new() });
+
+    assert_eq!([copy, successor, WEB].map(|vm| cluster.newest_backup_of(vm)), [None, Some(1), None]);
+}
+
+/// A claimed rollback of `web` with its new volume, which still lacks data, and the entry that completes it.
+fn with_rollback() -> (ClusterStateFixture, VolumeId, BackupCommand) {
+    let mut cluster = with_job();
+    let generation = cluster.web().generation;
+    let work = BackupWork::Rollback { backup: 5, generation, pools: Vec::new() };
+    cluster.accept(N1, BackupCommand::QueueBackupTask { repository: VAULT, vm: Some(WEB), work });
+    let task = cluster.newest_task().id;
+    cluster.accept(N1, cluster.claim_task(N1, task));
+
+    cluster.accept(N1, restore_volume("staged", VAULT, &[P1]));
+    let volume = cluster.state.last_volume_id;
+    cluster.accept(N1, VolumeCommand::ReplicaMade { volume, replica: cluster.state.last_replica_id });
+    let spec = VmSpec { memory_mib: 96, disks: vec![AttachedDisk::data(volume)], ..spec("earlier-name") }.into();
+    let volume_names = vec![(volume, "data".into())];
+    let swap =
+        BackupCommand::RollBackVm { vm: WEB, expected_generation: generation, spec, volume_names, task: Some(task) };
+    (cluster, volume, swap)
+}
+
+fn deliver_all_data(cluster: &mut ClusterStateFixture, volume: VolumeId) {
+    let incarnation = cluster.state.nodes[&N1].incarnation;
+    let purpose = VolumeHoldPurpose::Copy;
+    cluster.accept(N1, VolumeCommand::HoldVolume { volume, expect: Generation(0), incarnation, purpose });
+    let units = vec![0, 1];
+    cluster.accept(N1, BackupCommand::RecordRestored { volume, generation: Generation(1), units, failure: None });
+}
+
+#[test]
+fn rollback_swaps_the_volumes_once_and_only_when_all_data_has_arrived() {
+    let (mut cluster, volume, swap) = with_rollback();
+    let former = cluster.web().spec.clone();
+    cluster.refuse_with(N1, swap.clone(), "still being restored");
+
+    deliver_all_data(&mut cluster, volume);
+    cluster.refuse_with(N2, swap.clone(), "not this node's rollback");
+    cluster.accept(N1, swap.clone());
+
+    assert_eq!((cluster.web().spec.name.as_str(), cluster.web().spec.memory_mib), ("web", 96));
+    assert_eq!(cluster.state.volume_named("data").map(|data| (data.id, data.attached_vm)), Some((volume, Some(WEB))));
+    assert!(cluster.state.recycle_bin.volumes.contains_key(&DATA));
+    assert_eq!(cluster.state.recycle_bin.vms[&cluster.state.last_vm_id].object.spec, former);
+    assert!(cluster.newest_task().succeeded_at().is_some());
+    cluster.refuse(N1, swap);
+}
+
+#[test]
+fn rollback_spares_a_vm_that_has_run_since_the_request() {
+    let (mut cluster, volume, swap) = with_rollback();
+    deliver_all_data(&mut cluster, volume);
+    let incarnation = cluster.state.nodes[&N1].incarnation;
+    let generation = cluster.web().generation.0;
+
+    cluster.accept(N1, set_desired(DesiredVmState::Running));
+    cluster.accept(N1, claim(generation, incarnation));
+    cluster.refuse_with(N1, swap.clone(), "while it is stopped");
+    cluster.accept(N1, set_desired(STOP));
+    cluster.accept(N1, release(generation + 1, incarnation, VmStopCause::Operator));
+    cluster.refuse_with(N1, swap, "has run since");
 }

@@ -208,7 +208,14 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
             failure: Some("no answer".into()),
         }
         .into(),
-        BackupCommand::RestoreVm { spec: spec("web").into(), home: N1, desired: STOP, original: Some(WEB) }.into(),
+        BackupCommand::RestoreVm {
+            spec: spec("web").into(),
+            home: N1,
+            desired: STOP,
+            original: Some(WEB),
+            origin: None,
+        }
+        .into(),
         RecycleBinCommand::RecycleVm { vm: WEB }.into(),
         RecycleBinCommand::RecycleVolume { volume: DATA, expect: Generation(2) }.into(),
         RecycleBinCommand::UndeleteVm { vm: WEB, name: "web".into(), home: N1, spare_macs: Vec::new() }.into(),
@@ -291,6 +298,14 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         VolumeCommand::ReserveSpace { volume, bytes: 1 << 30 }.into(),
         RecycleBinCommand::DropDeletedReplicas { pool: P1, volumes: vec![DATA] }.into(),
         Command::ReportServerSplit { pool: P1, is_split: true },
+        BackupCommand::RollBackVm {
+            vm: WEB,
+            expected_generation: Generation(2),
+            spec: spec("web").into(),
+            volume_names: vec![(DATA, "data".into())],
+            task: Some(BackupTaskId(3)),
+        }
+        .into(),
     ];
     let number = |(at, command): (usize, Command)| Proposal {
         user: None,
@@ -645,7 +660,9 @@ fn largest_possible_state_fits_in_a_snapshot() {
         takeover,
         successor,
         tsc_khz: Some(u32::MAX),
-        backup_before_deletion: Some((crate::backup::RepositoryId(u64::MAX), u64::MAX)),
+        earlier_backup: Some((crate::backup::RepositoryId(u64::MAX), u64::MAX)),
+        assigned_backup_identity: Some(crate::backup::BackupIdentity(VmId(u64::MAX), u64::MAX)),
+        imposed_limits: largest_quota().vm_limits.boxed(),
         ..state.vms[&WEB].clone()
     };
     [(true, 0), (false, u64::MAX), (true, u64::MAX)]
@@ -867,7 +884,8 @@ fn add_largest_backups(state: &mut ClusterState) {
     let job = BackupJobId(u64::MAX);
     let max = u64::MAX;
     let settings = repository_settings(&"/".repeat(POOL_PATH_MAX));
-    let recorded = RecordedBackup { vm: name(), time: max };
+    let recorded =
+        RecordedBackup { vm: name(), time: max, identity: Some(crate::backup::BackupIdentity(VmId(max), max)) };
     let backups = (0..(INVENTORY_BACKUPS_MAX / REPOSITORIES_MAX) as u64).map(|id| (max - id, recorded.clone()));
     let inventory = BackupInventory { backups: backups.collect(), version: max };
     let backups = (0..crate::limits::DAMAGED_BACKUPS_MAX as u64).map(|id| max - id).collect();

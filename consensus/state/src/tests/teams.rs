@@ -10,13 +10,20 @@ use crate::{
     AccessCommand,
     access::AccessRole,
     annotations::AnnotationChange,
+    feature_level::TEAM_SAFEGUARDS_SINCE,
     limits::{OPERATIONS_MAX, TEAM_OPERATIONS_MAX},
     single_sign_on::GroupRole,
+    vm_limits::VmLimits,
 };
 
 /// A cluster with the volume `data`, and the operators `shop`, `hr` and `lab`, each limited to the tag of that name.
 fn with_teams() -> ClusterStateFixture {
-    let mut cluster = upgraded(ClusterStateFixture::with_data());
+    with_teams_at(LEVEL)
+}
+
+fn with_teams_at(level: u32) -> ClusterStateFixture {
+    let mut cluster = ClusterStateFixture::with_data();
+    cluster.restart_all_at(level);
     for (name, key) in ["shop", "hr", "lab"].into_iter().zip(1..) {
         let scope = Some(scope(&[name], &["lan0,vlan=20-29"]).into());
         cluster.accept(
@@ -170,4 +177,99 @@ fn a_renamed_user_is_removed_with_all_sessions() {
 
     cluster.accept(N1, AccessCommand::RemoveUser { name: "anna@sso".into() });
     assert!(cluster.state.access.sessions.is_empty());
+}
+
+/// Sets the IOPS limit of `web`; 0 removes it.
+fn limit_iops(iops: u64) -> Command {
+    let limits = VmLimits { iops: Some(iops), ..VmLimits::default() }.boxed();
+    change_web(VmSpecChange { limits, ..Default::default() })
+}
+
+#[test]
+fn a_team_lifts_its_own_limits_but_not_those_of_an_admin() {
+    let mut cluster = with_teams();
+    cluster.propose_as("shop", tagged_vm("web", &[], Some(20), "")).unwrap();
+    let may_set = |cluster: &mut ClusterStateFixture, iops| cluster.propose_as("shop", limit_iops(iops)).is_ok();
+    assert_eq!([100, 900, 0].map(|iops| may_set(&mut cluster, iops)), [true; 3]);
+
+    cluster.accept(N1, limit_iops(500));
+    assert_eq!([0, 501, 100, 500, 501].map(|iops| may_set(&mut cluster, iops)), [false, false, true, true, false]);
+
+    cluster.accept(N1, limit_iops(0));
+    assert_eq!([900, 0].map(|iops| may_set(&mut cluster, iops)), [true; 2]);
+}
+
+#[test]
+fn a_limit_from_before_the_upgrade_counts_as_an_admins() {
+    let mut cluster = with_teams_at(TEAM_SAFEGUARDS_SINCE - 1);
+    cluster.accept(N1, tagged_vm("web", &["shop"], Some(20), ""));
+    cluster.accept(N1, limit_iops(100));
+    assert_eq!(cluster.propose_as("shop", limit_iops(500)), Ok(()), "older daemons accept it");
+
+    cluster.restart_all_at(LEVEL);
+    assert!(matches!(cluster.propose_as("shop", limit_iops(900)), Err(Refusal::Forbidden(_))));
+}
+
+#[test]
+fn the_last_admin_cannot_lock_themselves_out() {
+    let admin = |name: &str, key| AccessCommand::AddUser {
+        name: name.into(),
+        role: AccessRole::Admin,
+        key: [key; 32],
+        scope: None,
+    };
+    let set = |role, scope| AccessCommand::SetRole { name: "root".into(), role, scope };
+    for lockout in [
+        set(AccessRole::Operator, None),
+        set(AccessRole::Admin, Some(scope(&["shop"], &[]).into())),
+        AccessCommand::RemoveUser { name: "root".into() },
+    ] {
+        let mut cluster = with_teams();
+        cluster.accept(N1, admin("root", 8));
+        assert!(matches!(cluster.propose_as("root", lockout.clone()), Err(Refusal::Forbidden(_))), "{lockout:?}");
+
+        cluster.accept(N1, admin("deputy", 9));
+        assert_eq!(cluster.propose_as("root", lockout), Ok(()));
+        cluster.accept(N1, AccessCommand::RemoveUser { name: "deputy".into() });
+    }
+}
+
+#[test]
+fn the_last_admin_group_cannot_remove_itself() {
+    let mut cluster = with_groups();
+    let group = GroupRole { group: "staff".into(), role: AccessRole::Admin, scope: scope(&[], &[]) };
+    cluster.accept(N1, AccessCommand::SetGroupRole { group: group.into() });
+    let identity = identity("ann", 10).into();
+    cluster.accept(N1, AccessCommand::BeginProviderSession { cookie: [10; 32], identity, expires: 2 * NOON });
+
+    for lockout in
+        [AccessCommand::RemoveGroupRole { group: "staff".into() }, AccessCommand::SetProvider { provider: None }]
+    {
+        assert!(matches!(cluster.propose_as("ann@sso", lockout), Err(Refusal::Forbidden(_))));
+    }
+    assert_eq!(cluster.propose_as("ann@sso", AccessCommand::RemoveGroupRole { group: "hr".into() }), Ok(()));
+}
+
+#[test]
+fn a_vm_that_goes_to_another_team_leaves_its_site_with_its_volumes() {
+    let mut cluster = with_teams();
+    let site = || AnnotationChange { managed_by: Some("site".into()), ..Default::default() };
+    let annotate =
+        |change: AnnotationChange| change_web(VmSpecChange { annotations: Some(change.into()), ..Default::default() });
+    let tag = |tag: &str, base| annotate(AnnotationChange { add_tags: [tag.into()].into(), ..base });
+    let sites = |cluster: &ClusterStateFixture| {
+        [cluster.web().spec.annotations(), cluster.data().annotations()].map(|object| object.managed_by.clone())
+    };
+    cluster.accept(N1, tagged_vm("web", &[], None, ""));
+    cluster.accept(N1, attach(cluster.data().generation.0));
+    cluster.accept(N1, annotate(site()));
+    assert_eq!(sites(&cluster), ["site", ""], "a volume of no site joins none");
+    cluster.accept(N1, VolumeCommand::AnnotateVolume { volume: DATA, change: site() });
+
+    cluster.accept(N1, tag("eu", AnnotationChange::default()));
+    cluster.accept(N1, tag("shop", site()));
+    assert_eq!(sites(&cluster), ["site", "site"], "neither a plain tag nor the site's own change is a handover");
+
+    cluster.accept(N1, tag("hr", AnnotationChange::default()));
+    assert_eq!(sites(&cluster), ["", ""]);
 }

@@ -9,7 +9,7 @@ use rcgen::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::api_key::sha256;
+use crate::{api_key::sha256, name_constraints};
 
 /// Validity of a node's certificate: less than the 398 days that browsers accept.
 pub(crate) const VALID_FOR: Duration = Duration::from_secs(365 * 86_400);
@@ -74,6 +74,19 @@ impl HttpsCa {
     /// Signing failed.
     pub fn certificate(&self) -> Result<Vec<u8>, HttpsCertificateError> {
         Ok(self.params.self_signed(&self.key)?.der().to_vec())
+    }
+
+    /// Another certificate of this CA, as DER, which admits only these host names and addresses, and private networks.
+    ///
+    /// # Errors
+    /// Signing failed.
+    pub fn constrained_certificate(&self, names: &[String]) -> Result<Vec<u8>, HttpsCertificateError> {
+        let mut params = self.params.clone();
+        params.name_constraints = Some(name_constraints::admitting(names));
+        // Firefox refuses two certificates with the same issuer and serial number, and the default follows from the
+        // key. Each signature differs, so the hash of one is as good as a random number.
+        params.serial_number = Some(SerialNumber::from_slice(&sha256(&self.certificate()?)[..16]));
+        Ok(params.self_signed(&self.key)?.der().to_vec())
     }
 
     /// Issues a node's certificate, as DER. The caller has checked its names. `now` is Unix time.

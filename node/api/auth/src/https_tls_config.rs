@@ -215,6 +215,30 @@ mod tests {
     }
 
     #[test]
+    fn the_certificate_for_browsers_vouches_only_for_the_hosts() {
+        let ca = HttpsCa::derive("c", [1; 32]).unwrap();
+        let hosts = ["dev", "dev.example.org", "192.0.2.1", "2001:db8::1"].map(String::from);
+        let constrained = ca.constrained_certificate(&hosts).unwrap();
+        let pinned = ca.certificate().unwrap();
+        let key = ApiKeyWithCaPin::new(ApiKeySecret::random().unwrap(), b"");
+        let verifier = HttpsPinnedCaVerifier { key, algorithms: provider().signature_verification_algorithms };
+        let admits = |root: &[u8], name: &str| {
+            let key = rcgen::PublicKeyData::subject_public_key_info(&rcgen::KeyPair::generate().unwrap());
+            let leaf = ca.sign(&crate::HttpsSigningRequest { names: vec![name.into()], key }, NOW).unwrap();
+            // A node sends the pinned certificate along, which must be no way around the constraints.
+            let now = UnixTime::since_unix_epoch(NOW);
+            verifier.verify_chain(&leaf.into(), &[pinned.clone().into()], vec![root.into()], now).is_ok()
+        };
+
+        for own in ["dev", "dev.example.org", "localhost", "192.0.2.1", "2001:db8::2", "172.17.0.1", "::1"] {
+            assert!(admits(&constrained, own), "{own}");
+        }
+        for other in ["bank.example", "example.org", "bank.dev", "192.0.2.2", "2001:db8:1::1"] {
+            assert!(!admits(&constrained, other) && admits(&pinned, other), "{other}");
+        }
+    }
+
+    #[test]
     fn a_key_trusts_the_nodes_of_its_cluster_for_a_year_and_no_others() {
         let certificate = |secret| HttpsCa::derive("c", [secret; 32]).unwrap().certificate().unwrap();
         let ours = certificate(0xff);

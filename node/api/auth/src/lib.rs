@@ -13,6 +13,7 @@ mod api_key;
 mod https_ca;
 mod https_credential;
 mod https_tls_config;
+mod name_constraints;
 mod revoked_certificates;
 
 pub use api_key::{ApiKeySecret, ApiKeyWithCaPin, InvalidApiKey};

@@ -159,10 +159,11 @@ macro_rules! verbs {
             Backups: backups_verbs {
                 Operator Start POST "/v1/backups" create_backup(): CreateBackup -> BackupTaskView, "Back up a VM";
                 Viewer SlowQuery GET "/v1/repositories/{name}/backups" backups(name) -> Vec<BackupView>, "All backups in a repository, oldest first";
-                Viewer SlowQuery GET "/v1/repositories/{name}/vms/{vm}/backups" vm_backups(name, vm) -> Vec<BackupView>, "The backups of one VM, oldest first";
+                Viewer SlowQuery GET "/v1/repositories/{name}/vms/{vm}/backups" vm_backups(name, vm) -> Vec<BackupView>, "The backups of the VMs that have or had this name, oldest first";
                 Viewer SlowQuery GET "/v1/repositories/{name}/backups/{id}" backup(name, id) -> BackupDetailView, "One backup, with its definition and disks";
                 Admin SlowWrite DELETE "/v1/repositories/{name}/backups/{id}" delete_backup(name, id) -> BackupView, "Delete a backup";
                 Operator SlowCreate POST "/v1/repositories/{name}/backups/{id}/restore" restore_backup(name, id): RestoreBackup -> RestoredVmView, "Create a VM from a backup";
+                Admin SlowCreate POST "/v1/repositories/{name}/backups/{id}/rollback" roll_back_to_backup(name, id): RollBackToBackup -> BackupTaskView, "Restore a backup over a stopped VM";
                 Operator SlowCreate POST "/v1/repositories/{name}/backups/{id}/prove" prove_backup(name, id): ProveBackup -> BackupTaskView, "Test the restore of a backup";
                 Viewer Read GET "/v1/backup-tasks" backup_tasks() -> Vec<BackupTaskView>, "Pending backup tasks, and the latest results";
                 Viewer Watch GET "/v1/backup-tasks/{id}" backup_task/backup_task_after(id) -> BackupTaskView, "One backup task";
@@ -199,6 +200,7 @@ macro_rules! verbs {
             "Remote users."
             Users: users_verbs {
                 Viewer LocalRead GET "/v1/access" access() -> RemoteAccessView, "The nodes' HTTPS endpoints, their CA certificate, and the calling user";
+                Viewer LocalRead GET "/v1/access/certificate" access_for_browsers() -> RemoteAccessView, "The same, with a CA certificate that is limited to the hosts' names and networks";
                 Admin Read GET "/v1/users" users() -> Vec<UserView>, "All users";
                 Admin Create POST "/v1/users" add_user(): AddUser -> IssuedUserKeyView, "Add a user; the first one enables the HTTPS API";
                 Admin Write POST "/v1/users/{name}/set" set_user(name): SetUserRole -> UserView, "Change a user's role, or its limits";
@@ -259,11 +261,11 @@ pub(crate) mod types {
         Preflight, PreflightView, ProveBackup, QuotaView, RecoverySheetView, RecycleBinView, ReleaseLostVmRequest,
         RemoteAccessView, RemoveNode, RemoveRepository, RemovedView, RenameVolume, RepositoryCheckView,
         RepositoryLossView, RepositoryView, ReserveUploadRequest, ResourceUsageSample, RestartVm, RestoreBackup,
-        RestoredVmView, RevokeGroupRole, SetBackupJob, SetClusterSettings, SetHaRestartMode, SetMemoryBudget,
-        SetNodeLabelsRequest, SetNodeRack, SetOidcProvider, SetPoolUrl, SetQuota, SetRepository, SetUserRole, SetVm,
-        SetVmAffinity, SetVmProtectionRequest, SetVolume, SingleSignOnView, SnapshotCloneResultView, SnapshotRef,
-        SnapshotView, StartVm, StopVm, TakeBack, Undelete, UploadedFileView, UsageHistoryView, UsageView, UserView,
-        VerificationView, VerifyRepository, VerifyVolume, VmDefinition, VmFromImage, VmPlan, VmView, VolumeFromImage,
-        VolumeView,
+        RestoredVmView, RevokeGroupRole, RollBackToBackup, SetBackupJob, SetClusterSettings, SetHaRestartMode,
+        SetMemoryBudget, SetNodeLabelsRequest, SetNodeRack, SetOidcProvider, SetPoolUrl, SetQuota, SetRepository,
+        SetUserRole, SetVm, SetVmAffinity, SetVmProtectionRequest, SetVolume, SingleSignOnView,
+        SnapshotCloneResultView, SnapshotRef, SnapshotView, StartVm, StopVm, TakeBack, Undelete, UploadedFileView,
+        UsageHistoryView, UsageView, UserView, VerificationView, VerifyRepository, VerifyVolume, VmDefinition,
+        VmFromImage, VmPlan, VmView, VolumeFromImage, VolumeView,
     };
 }

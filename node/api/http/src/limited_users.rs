@@ -29,8 +29,9 @@ const CLOSED_BELOW_PREFIXES: [&str; 5] = [
     "/v1/volumes/{name}/verify",
 ];
 
-const OPEN_ROUTES: [(&str, &str); 26] = [
+const OPEN_ROUTES: [(&str, &str); 28] = [
     ("GET", "/v1/access"),
+    ("GET", "/v1/access/certificate"),
     ("GET", "/v1/openapi.json"),
     ("GET", "/v1/cluster"),
     ("GET", "/v1/events"),
@@ -55,6 +56,7 @@ const OPEN_ROUTES: [(&str, &str); 26] = [
     ("DELETE", "/v1/repositories/{name}/backups/{id}"),
     ("GET", "/v1/repositories/{name}/backups/{id}/disks/{disk}"),
     ("POST", "/v1/repositories/{name}/backups/{id}/restore"),
+    ("POST", "/v1/repositories/{name}/backups/{id}/rollback"),
     ("POST", "/v1/repositories/{name}/backups/{id}/prove"),
 ];
 

@@ -109,7 +109,8 @@ impl fmt::Debug for IssuedUserKeyView {
 pub struct RemoteAccessView {
     /// The calling user; `null` on the daemon's Unix socket.
     pub caller: Option<UserView>,
-    /// PEM certificate of the CA that signs the nodes' HTTPS certificates; `null` until the first user is added.
+    /// PEM certificate of the CA that signs the nodes' HTTPS certificates; `null` until the first user is added. It
+    /// is valid for any name, except in the response to `GET /v1/access/certificate`.
     pub certificate: Option<String>,
     /// Its SHA-256, as browsers show it.
     pub fingerprint: Option<String>,

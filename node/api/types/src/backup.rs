@@ -53,6 +53,16 @@ pub struct RestoreBackup {
     pub new_identity: bool,
 }
 
+/// Give a stopped VM the disks and the hardware that a backup has. The VM changes only after all data has arrived.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RollBackToBackup {
+    pub vm: String,
+    /// The pools for its new volumes, as `NODE:POOL`; by default those in the backup, if they exist.
+    #[serde(default)]
+    pub pools: Vec<String>,
+}
+
 /// A VM that was created from a backup.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct RestoredVmView {
@@ -71,6 +81,9 @@ pub struct BackupView {
     pub repository: String,
     /// The VM's name at that time.
     pub vm: String,
+    /// The same for all backups of one VM, whatever its name, and different for any other VM.
+    #[serde(default)]
+    pub vm_identity: String,
     /// That VM's name today; `null`: it was deleted, or is in another cluster.
     #[serde(default)]
     pub current_vm: Option<String>,
@@ -121,6 +134,8 @@ pub enum BackupTaskKind {
     Backup,
     /// A restore test.
     Prove,
+    /// A rollback of a VM to a backup.
+    Rollback,
     /// Freeing the space of deleted backups.
     Prune,
     /// A search for damage.
@@ -172,7 +187,7 @@ pub struct BackupTaskView {
     pub waits_for: Option<String>,
     /// Its progress. Only a request for one task has it.
     pub progress: Option<BackupTaskProgress>,
-    /// The ID of the backup that it has made or tests.
+    /// The ID of the backup that it has made or reads.
     pub backup: Option<String>,
     /// The figures of a backup that it has made.
     pub report: Option<BackupReportView>,

@@ -41,7 +41,7 @@ pub struct SetBackupJob {
     pub paused: Option<bool>,
     /// The time after which an unfinished backup is reported, in milliseconds; by default six hours.
     pub overdue_after_ms: Option<u64>,
-    /// Only admins without limits may delete its backups.
+    /// Only admins without limits may delete its backups; by default `true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub protect_backups: Option<bool>,
     /// The site whose files define it.

@@ -75,7 +75,7 @@ pub use access::{
 pub use backup::{
     BACKUP_DISK_PROTOCOL, BackupDetailView, BackupDiskView, BackupReportView, BackupTaskKind, BackupTaskProgress,
     BackupTaskState, BackupTaskView, BackupView, CreateBackup, PROOF_TIMEOUT_MS_DEFAULT, ProveBackup, RestoreBackup,
-    RestoredVmView,
+    RestoredVmView, RollBackToBackup,
 };
 pub use backup_job::{
     BackupJobView, BackupJobVms, CreateBackupJob, KEEP_DEFAULT, OVERDUE_AFTER_MS_DEFAULT, SetBackupJob,

@@ -51,6 +51,9 @@ pub struct SetRepository {
     pub lock_ms: Option<u64>,
     /// The time after which unresponsive storage counts as failed, in milliseconds.
     pub timeout_ms: Option<u64>,
+    /// Accept a directory that is in memory, or on the file system of a pool. It holds until the location changes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_unsafe_storage: bool,
 }
 
 /// Remove a repository from the cluster. Its backups stay.
@@ -128,6 +131,9 @@ pub struct MissingBackupView {
     pub id: String,
     /// The VM's name at that time.
     pub vm: String,
+    /// As in a backup; empty: it is unknown.
+    #[serde(default)]
+    pub vm_identity: String,
     /// The moment that its disks showed.
     pub time: u64,
 }

@@ -201,7 +201,8 @@ pub struct VmSettings {
     #[schemars(extend("x-applies" = IMMEDIATELY, "x-default" = "none"))]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub notes: Option<String>,
-    /// The site whose files define the VM, so that `pollux apply --prune` may delete it.
+    /// The site whose files define the VM, so that `pollux apply --prune` may delete it. The volumes from that site
+    /// follow a change. A change that adds the tag of a team, and names no site, clears it.
     #[schemars(extend("x-applies" = IMMEDIATELY, "x-default" = "none"))]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub managed_by: Option<String>,

@@ -567,7 +567,7 @@ fn stop_cause(cause: &vm::VmStopCause) -> String {
 
 /// The moment that a VM's newest backup shows.
 pub(crate) fn last_backup_time(state: &ClusterState, vm: VmId) -> Option<UnixMs> {
-    state.backups.newest_backup(state.vms.get(&vm)?).map(|(_, time)| time)
+    state.backups.newest_backup(state.vms.get(&vm)?)
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use pollux_provision::{Action, PlanOptions, Step, execute, plan};
 
 use crate::{
     CliContext,
+    confirm::confirm,
     dry_run::setting_text,
     exit::{CliError, CliExit},
     output::{OutputFormat, emit, note, show},
@@ -55,6 +56,7 @@ pub(crate) struct ApplyArgs {
     #[arg(long)]
     dry_run: bool,
     /// Leave the settings of existing VMs that the files omit, instead of resetting them to their defaults.
+    /// Those that protect a VM or its backups stay in any case.
     #[arg(long)]
     merge: bool,
     /// Stop and delete the VMs, images and backup jobs that this site has created, and no longer has.
@@ -63,6 +65,9 @@ pub(crate) struct ApplyArgs {
     /// Delete such volumes too, including the disks of those VMs.
     #[arg(long, requires = "prune")]
     prune_volumes: bool,
+    /// Skip the confirmation of deletions.
+    #[arg(long)]
+    yes: bool,
 }
 
 pub(crate) async fn run(context: &CliContext, verb: ApplyArgs) -> Result<(), CliError> {
@@ -87,6 +92,9 @@ pub(crate) async fn run(context: &CliContext, verb: ApplyArgs) -> Result<(), Cli
     if context.format == OutputFormat::Table {
         emit(&describe(&steps))?;
     }
+    if !verb.yes {
+        confirm_deletions(&site.name, &steps)?;
+    }
     let report = |step: &Step| {
         if context.format == OutputFormat::Table {
             note(&step_result_text(step));
@@ -95,6 +103,15 @@ pub(crate) async fn run(context: &CliContext, verb: ApplyArgs) -> Result<(), Cli
     Box::pin(execute(&context.client, &site, &mut steps, report)).await;
     show(context.format, &steps, |steps| result_text(steps))?;
     check_all_succeeded(&steps)
+}
+
+fn confirm_deletions(site: &str, steps: &[Step]) -> Result<(), CliError> {
+    let deletions = steps.iter().filter(|step| step.action == Action::Delete);
+    let objects: Vec<_> = deletions.map(|step| format!("{} {}", step.kind.noun(), step.name)).collect();
+    if objects.is_empty() {
+        return Ok(());
+    }
+    confirm(&format!("These will be deleted: {}.", objects.join(", ")), "site", site, "once you have read the plan")
 }
 
 fn step_result_text(step: &Step) -> String {

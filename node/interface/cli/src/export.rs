@@ -84,7 +84,7 @@ impl From<BackupJobView> for ExportedJob {
             check: job.prove.and_then(|test| test.check),
             prove_timeout: timeout.map(|timeout| humantime::format_duration(timeout).to_string()),
             paused: job.paused.then_some(true),
-            protect_backups: job.protect_backups.then_some(true),
+            protect_backups: (!job.protect_backups).then_some(false),
         }
     }
 }

@@ -156,6 +156,9 @@ pub(crate) struct RepositoryArgs {
     /// The time after which unresponsive storage counts as failed; by default a minute.
     #[arg(long, value_name = "TIME", value_parser = duration_ms)]
     timeout: Option<u64>,
+    /// Accept a directory that is in memory, or on the file system of a pool.
+    #[arg(long)]
+    allow_unsafe_storage: bool,
 }
 
 impl RepositoryArgs {
@@ -170,6 +173,7 @@ impl RepositoryArgs {
             read_only: self.read_only,
             lock_ms: self.lock,
             timeout_ms: self.timeout,
+            allow_unsafe_storage: self.allow_unsafe_storage,
         })
     }
 }

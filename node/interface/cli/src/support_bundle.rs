@@ -3,6 +3,7 @@
 use std::{
     fs::File,
     io,
+    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -107,8 +108,8 @@ pub(crate) async fn run(context: &CliContext, verb: DebugSubcommand) -> Result<(
         CliError::cannot(format!("write {}", path.display()), error).hint("give another file with --out")
     };
 
-    // Never overwrite an existing file.
-    let file = File::create_new(&path).map_err(failed)?;
+    // Never overwrite an existing file. The bundle has the VMs' notes, so it is private.
+    let file = File::options().write(true).create_new(true).mode(0o600).open(&path).map_err(failed)?;
     let tar = tar::Builder::new(GzEncoder::new(file, Compression::default()));
     let mut archive = SupportBundleArchive { tar, at: now, files: Vec::new(), missing: Vec::new() };
 

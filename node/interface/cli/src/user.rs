@@ -108,7 +108,7 @@ pub(crate) enum UserSubcommand {
     },
     /// Show each node's HTTPS address, or why its port is closed.
     Ports,
-    /// Print the cluster's CA certificate, for browsers and `curl --cacert`.
+    /// Print the cluster's CA certificate, for browsers and `curl --cacert`. It vouches only for the present hosts.
     Certificate,
 }
 
@@ -133,11 +133,15 @@ pub(crate) async fn run(context: &CliContext, verb: UserSubcommand) -> Result<()
         }
         UserSubcommand::Ports => show(format, &client.access().await?, ports),
         UserSubcommand::Certificate => {
-            let access = client.access().await?;
+            let access = client.access_for_browsers().await?;
             let Some(certificate) = access.certificate.clone() else {
                 return Err(CliError::new(CliExit::NotFound, "the cluster has no such certificate yet")
                     .hint("it is created with the first user: `pollux user add`"));
             };
+            for port in &access.ports {
+                let Some(why) = &port.shut else { continue };
+                note(&format!("warning: the certificate may not cover {}: {why}", port.node));
+            }
             show(format, &access, |_| certificate)
         }
     }

@@ -4,8 +4,9 @@ use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 
 use futures::{StreamExt as _, stream};
 use pollux_api::{
-    AddImage, ApiError, AttachVolume, CreateBackupJob, CreateVm, CreateVolume, DeleteVolume, ErrorCode, GrowVolume,
-    ImportExportJobView, ImportImage, PartialVm, SetBackupJob, SetVm, SetVolume, StartVm, StopVm, VmOwnershipPhaseView,
+    AddImage, ApiError, AttachVolume, BackupJobVms, CreateBackupJob, CreateVm, CreateVolume, DeleteVolume, ErrorCode,
+    GrowVolume, ImportExportJobView, ImportImage, PartialVm, SetBackupJob, SetVm, SetVolume, StartVm, StopVm,
+    VmOwnershipPhaseView,
 };
 use pollux_http::client::ApiClient;
 use tokio::time::Instant;
@@ -135,7 +136,8 @@ async fn run(client: &ApiClient, site: &Site, step: &Step, missing_vms: &BTreeSe
             create_vm(client, resource, vm).await
         }
         (Action::Create, ResourceKind::BackupJob) => {
-            let settings = SetBackupJob { managed_by: Some(managed_by), ..site.backup_jobs[&name].clone() };
+            let mut settings = SetBackupJob { managed_by: Some(managed_by), ..site.backup_jobs[&name].clone() };
+            settings.vms.get_or_insert(BackupJobVms { all: true, names: Vec::new() });
             client.create_backup_job(&CreateBackupJob { name, settings }).await.map(drop)
         }
         (Action::Update, _) => {
@@ -145,10 +147,24 @@ async fn run(client: &ApiClient, site: &Site, step: &Step, missing_vms: &BTreeSe
             Ok(())
         }
         (Action::Delete, ResourceKind::Image) => client.delete_image(&name).await.map(drop),
-        (Action::Delete, ResourceKind::Volume) => delete_volume(client, &name, false).await,
-        (Action::Delete, ResourceKind::Vm) => delete_vm(client, &name, false).await,
+        (Action::Delete, ResourceKind::Volume) => {
+            check_still_managed(site, &client.volume(&name).await?.managed_by)?;
+            delete_volume(client, &name, false).await
+        }
+        (Action::Delete, ResourceKind::Vm) => {
+            check_still_managed(site, &client.vm(&name).await?.managed_by)?;
+            delete_vm(client, &name, false).await
+        }
         (Action::Delete, ResourceKind::BackupJob) => client.delete_backup_job(&name).await.map(drop),
     }
+}
+
+/// A plan may wait long for its confirmation, and for the steps before a deletion.
+fn check_still_managed(site: &Site, managed_by: &str) -> Result<(), ApiError> {
+    if managed_by == site.name {
+        return Ok(());
+    }
+    Err(ApiError::new(ErrorCode::ConcurrentModification, "it has left the site since the plan was made"))
 }
 
 async fn import_when_free(client: &ApiClient, request: &ImportImage) -> Result<ImportExportJobView, ApiError> {

@@ -1,9 +1,9 @@
 //! Compares a site with the cluster. A site without changes needs only the lists, however many VMs it has.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, stream};
-use pollux_api::{ApiError, BackupJobView, CreateBackupJob, ErrorCode, SetBackupJob};
+use pollux_api::{ApiError, BackupJobView, BackupJobVms, CreateBackupJob, ErrorCode, SetBackupJob};
 use pollux_http::client::ApiClient;
 use pollux_state::own_volumes::is_named_after;
 
@@ -177,51 +177,53 @@ async fn plan_job(
     settings: &SetBackupJob,
     existing: Option<&BackupJobView>,
 ) -> Result<(), ApiError> {
-    let mut vms = settings.vms.clone().unwrap_or_default();
     let is_known = |name: &String| site.vms.contains_key(name) || inventory.vms.contains_key(name);
-    if let Some(missing) = vms.names.iter().find(|name| !is_known(name)) {
+    if let Some(missing) = settings.vms.iter().flat_map(|vms| &vms.names).find(|name| !is_known(name)) {
         return Err(ApiError::new(ErrorCode::VmNotFound, format!("there is no VM called {missing}")).vm(missing));
     }
 
-    // The dry run leaves out its VMs, which may not exist yet.
-    let request = CreateBackupJob { name: step.name.clone(), settings: SetBackupJob { vms: None, ..settings.clone() } };
+    // The dry run is that of a new job. It leaves out the VMs, which may not exist yet.
+    let complete = existing.map_or_else(|| settings.clone(), |old| with_kept_settings(settings, old));
+    let request = CreateBackupJob { name: step.name.clone(), settings: SetBackupJob { vms: None, ..complete } };
     let new = client.plan_backup_job(&request).await?;
     let Some(old) = existing else { return Ok(()) };
     check_owner(&site.name, &old.managed_by)?;
 
-    let mut old_vms = old.vms.clone();
-    old_vms.names.sort();
-    vms.names.sort();
-    vms.names.dedup();
-    step.compare("vms", &old_vms, &vms);
+    if let Some(vms) = &settings.vms {
+        step.compare("vms", &sorted(&old.vms), &sorted(vms));
+    }
     step.compare("repository", &old.repository, &new.repository);
     step.compare("schedule", &old.schedule, &new.schedule);
     step.compare("zone", &old.zone, &new.zone);
     step.compare("keep", &old.keep, &new.keep);
     step.compare("prove", &old.prove, &new.prove);
     step.compare("paused", &old.paused, &new.paused);
-    // A file that is older than this setting must not lift the protection.
-    let mut protect_backups = None;
-    if let Some(wanted) = settings.protect_backups
-        && step.compare("protect-backups", &old.protect_backups, &wanted)
-    {
-        protect_backups = Some(wanted);
-    }
-
-    step.requests.push(Request::SetJob(Box::new(SetBackupJob {
-        repository: Some(new.repository),
-        vms: Some(vms),
-        schedule: Some(new.schedule),
-        zone: Some(new.zone),
-        keep: Some(new.keep),
-        prove: Some(new.prove.is_some()),
-        prove_timeout_ms: new.prove.as_ref().and_then(|test| test.timeout_ms),
-        check: new.prove.map(|test| test.check.unwrap_or_default()),
-        paused: Some(new.paused),
-        protect_backups,
-        ..SetBackupJob::default()
-    })));
+    step.compare("protect-backups", &old.protect_backups, &new.protect_backups);
+    step.requests.push(Request::SetJob(Box::new(settings.clone())));
     Ok(())
+}
+
+/// The settings that a job has after this change. An omitted one stays: its default could expire backups, move them
+/// elsewhere, or end their tests.
+fn with_kept_settings(change: &SetBackupJob, old: &BackupJobView) -> SetBackupJob {
+    let change = change.clone();
+    let test = old.prove.clone().unwrap_or_default();
+    SetBackupJob {
+        repository: change.repository.or_else(|| Some(old.repository.clone())),
+        zone: change.zone.or_else(|| Some(old.zone.clone())),
+        keep: change.keep.or_else(|| Some(old.keep.clone())),
+        prove: change.prove.or(old.prove.is_some().then_some(true)),
+        check: change.check.or(test.check),
+        prove_timeout_ms: change.prove_timeout_ms.or(test.timeout_ms),
+        paused: change.paused.or(Some(old.paused)),
+        protect_backups: change.protect_backups.or(Some(old.protect_backups)),
+        ..change
+    }
+}
+
+fn sorted(vms: &BackupJobVms) -> BackupJobVms {
+    let names: BTreeSet<&String> = vms.names.iter().collect();
+    BackupJobVms { all: vms.all, names: names.into_iter().cloned().collect() }
 }
 
 /// The objects that the site has made and no longer declares, each before those that it uses.

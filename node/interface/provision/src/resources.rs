@@ -41,7 +41,7 @@ pub struct VmResource {
     /// Its settings. `start` is enforced if it is given; otherwise only a new VM is started.
     pub settings: VmSpecFile,
     /// If present, an existing VM keeps all settings but these keys of the file. Otherwise they return to their
-    /// defaults.
+    /// defaults, except for those that protect it.
     pub only: Option<BTreeSet<String>>,
     /// The image that it is created from.
     pub from: Option<String>,

@@ -73,6 +73,10 @@ impl VmUpdate<'_> {
 
         let mut wanted = resource.wanted(site, &inventory.images, current)?;
         self.keep_own_tags(&mut wanted);
+        // A team's file does not know the limits that an admin or a quota has put on its VM, and cannot lift them.
+        if !inventory.own_tags.is_empty() {
+            wanted.limits = current.limits.with_changes(wanted.limits);
+        }
         step.demand.tags.clone_from(&wanted.tags);
         step.demand.vcpus = wanted.vcpus().saturating_sub(current.vcpus()).into();
         step.demand.memory_mib = wanted.memory_mib().saturating_sub(current.memory_mib());

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pollux_api::{
     ApiError, CloudInit, CreateVm, DiskBus, Firmware, GuestWatchdogAction, ImageView, NicModel, PartialVm, VmFromImage,
-    VmSettings, VmView, vm_file::VmSpecFile,
+    VmSettings, VmView, unless_default, vm_file::VmSpecFile,
 };
 use pollux_state::{limits::NIC_MTU_DEFAULT, own_volumes::is_named_after, vlan::VlanTrunk};
 use serde_json::{Map, Value};
@@ -63,6 +63,7 @@ impl VmResource {
             self.merge_into(current, &given_keys)?
         } else {
             let mut vm = self.to_create(site, &current.name, |_| true);
+            keep_protections(&mut vm.settings, current);
             let template = image.and_then(|image| image.template.as_ref());
             if let Some(template) = template {
                 spare_older_clone(&mut vm.settings, template, current);
@@ -175,6 +176,21 @@ fn fields(file: &VmSpecFile) -> Map<String, Value> {
             .collect()
     }
     without_nulls(serde_json::json!(file)).as_object().cloned().unwrap_or_default()
+}
+
+/// A VM loses its protection, its watchdog, Secure Boot or its TPM only if the file says so.
+fn keep_protections(declared: &mut VmSettings, current: &CreateVm) {
+    declared.protection = declared.protection.or(PartialVm::from(current.clone()).settings.protection);
+    declared.watchdog = declared.watchdog.or(unless_default(current.watchdog));
+    declared.tpm = declared.tpm.or(unless_default(current.has_tpm()));
+    // A file that asks for a BIOS has given up Secure Boot.
+    if current.has_secure_boot()
+        && declared.secure_boot.is_none()
+        && declared.firmware.is_none_or(|firmware| firmware == Firmware::Uefi)
+    {
+        declared.secure_boot = Some(true);
+        declared.firmware = Some(Firmware::Uefi);
+    }
 }
 
 /// Up to 0.4.0 a clone did not get its template's watchdog, and a file could not turn off what the template had turned
@@ -300,6 +316,17 @@ mod tests {
         assert_eq!(planned("", &existing(json!({}))), json!({}));
         let turned_off = existing(json!({ "firmware": "bios", "windows": false, "screen": false, "sata_disks": 0 }));
         assert_eq!(planned(TURNED_OFF, &turned_off), json!({}));
+    }
+
+    #[test]
+    fn only_a_declaration_removes_a_protection() {
+        let on = json!({ "protection": "lockstep", "watchdog": "restart", "secure_boot": true, "tpm": true });
+        let current = existing(on);
+        assert_eq!(planned("", &current), json!({}));
+        assert_eq!(definition("", Some(BTreeSet::new()), &current), current, "as Terraform and Ansible do");
+
+        let off = json!({ "protection": "none", "watchdog": "none", "secure_boot": false, "tpm": false });
+        assert_eq!(planned("protect = 'none'\nwatchdog = 'none'\nsecure-boot = false\ntpm = false", &current), off);
     }
 
     #[test]

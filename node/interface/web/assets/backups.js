@@ -67,34 +67,9 @@ export async function checkRepository({ request }, onProgress) {
   );
 }
 
-/** Deletes the VM that a restore replaces, but only for a backup that can be read whole. */
-async function makeWay(request, { name, volumes }) {
-  const { backup, disks } = await call(request.replace(/^POST (.*)\/restore$/, "GET $1"));
-  if (backup.damaged || disks.some((disk) => disk.lost_bytes > 0))
-    throw new Failure(
-      `This backup is damaged, so VM ${name} stays as it is`,
-      "choose another, or restore it as a copy",
-    );
-  await call(`DELETE /v1/vms/${name}?volumes=${volumes.join(",")}`);
-}
-
-/** Brings the replaced VM back after a refusal, and returns the failure with what became of it. */
-async function undoMakeWay({ name }, failure) {
-  let outcome = `The old VM ${name} is in the recycle bin`;
-  if (failure.kind !== "unknown")
-    outcome = await call(`POST /v1/deleted/vms/${name}/undelete`).then(
-      () => `VM ${name} stays as it was`,
-      (error) => `VM ${name} is deleted, and cannot be brought back now: ${error.message}`,
-    );
-  return new Failure(`${failure.message}. ${outcome}`, failure.todo, failure.kind);
-}
-
-export async function restore({ request, body: { replaces, ...body } }, onProgress, signal) {
+export async function restore({ request, body }, onProgress, signal) {
   onProgress("Reading the backup…");
-  if (replaces) await makeWay(request, replaces);
-  const { vm, warnings } = await call(request, body).catch(async (failure) => {
-    throw replaces ? await undoMakeWay(replaces, failure) : failure;
-  });
+  const { vm, warnings } = await call(request, body);
 
   const link = element("a", `Open ${vm.name}`);
   link.href = `/vms/${vm.name}`;

@@ -59,7 +59,7 @@ pub(crate) fn of_repository(ctx: PageRenderContext<'_>, repository: &RepositoryV
 pub(crate) fn of_vm(ctx: PageRenderContext<'_>, name: &str) -> Markup {
     let vm = ctx.overview.vm(name);
     let is_of_vm = |task: &BackupTaskView| task.vm.as_deref() == Some(name);
-    // The backups of a VM that was deleted, or replaced by a restore, are tested here too.
+    // The backups of a VM that was deleted are tested here too.
     let is_test_without_vm = |task: &BackupTaskView| task.vm.is_none() && task.kind == BackupTaskKind::Prove;
     let last_change = ctx.backup_tasks.iter().filter(|task| is_of_vm(task)).filter_map(|task| task.ended).max();
     html! {

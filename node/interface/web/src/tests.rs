@@ -197,19 +197,20 @@ fn backups_of_web(user: &UserView, names: &[(&str, Option<&str>)]) -> String {
 #[test]
 fn backups_follow_a_renamed_vm_and_those_of_a_namesake_are_marked() {
     let renamed = backups_of_web(&admin(), &[("www", Some("web"))]);
-    assert!(renamed.contains("when its name was www") && renamed.contains("--id 1 --as web"), "{renamed}");
+    assert!(renamed.contains("when its name was www") && renamed.contains("backup rollback web"), "{renamed}");
     let namesake = backups_of_web(&admin(), &[("web", Some("shop"))]);
-    assert!(namesake.contains("that is now shop") && !namesake.contains("vm delete web"), "{namesake}");
+    assert!(namesake.contains("that is now shop") && !namesake.contains("backup rollback web"), "{namesake}");
     assert!(backups_of_web(&admin(), &[("web", None)]).contains("of an earlier VM"));
     assert!(backups_of_web(&admin(), &[("shop", Some("shop"))]).contains("None."));
 }
 
 #[test]
-fn a_limited_admin_restores_only_copies() {
+fn only_admins_restore_over_a_vm() {
     let limited = UserView { tags: ["shop".to_owned()].into(), ..admin() };
+    let operator = UserView { role: pollux_api::UserRole::Operator, ..admin() };
     let list = |user: &UserView| backups_of_web(user, &[("web", Some("web"))]);
-    assert!(list(&admin()).contains("vm delete web"));
-    assert!(!list(&limited).contains("vm delete web") && list(&limited).contains("Restore as a copy"));
+    assert!(list(&limited).contains("backup rollback web"));
+    assert!(!list(&operator).contains("backup rollback web") && list(&operator).contains("Restore as a copy"));
 }
 
 #[test]

@@ -84,10 +84,12 @@ fn apply_creates_corrects_and_prunes_only_its_own() {
     cluster.apply(&larger.replace("memory", "memroy"), "").failed(2, &["site.toml", "line 10", "memroy"]);
 
     assert_eq!(cluster.steps("site = \"shop\"", ""), [""; 0]);
-    cluster.apply("site = \"shop\"", "--prune").success();
+    cluster.apply("site = \"shop\"", "--prune").failed(2, &["VM db", "--yes"]);
+    assert_eq!(cluster.names("vm list").len(), 4);
+    cluster.apply("site = \"shop\"", "--prune --yes").success();
     assert_eq!(cluster.names("vm list"), ["other"]);
     assert_eq!(cluster.names("volume list"), ["data", "db", "db-disk2", "web-1", "web-1-seed", "web-2", "web-2-seed"]);
-    cluster.apply("site = \"shop\"", "--prune --prune-volumes").success();
+    cluster.apply("site = \"shop\"", "--prune --prune-volumes --yes").success();
     assert_eq!(cluster.names("volume list"), ["db-disk2"]);
 }
 
@@ -114,6 +116,53 @@ fn merge_keeps_the_settings_that_a_file_omits() {
     cluster.run("vm set web --mtu 1300").success();
     let web = cluster.json("vm show web");
     assert!(web["pending"]["nics"][0]["model"] == "e1000e" && web["next"]["nics"][0].get("model").is_none(), "{web}");
+}
+
+#[test]
+fn an_omission_neither_shortens_retention_nor_removes_protection() {
+    let cluster = TestCluster::new(3);
+    cluster.add_vault("");
+    cluster.run("vm create web --kernel /boot/vmlinuz --protect restart --watchdog restart --no-start").success();
+    cluster.run("backup job create nightly --vms web --at 02:00 --keep 10,7y --zone Asia/Tokyo --check true").success();
+    cluster.run("backup job pause nightly").success();
+    let job = |fields: &str| {
+        let job = &cluster.json("backup job list")[0];
+        serde_json::Value::from_iter(fields.split(' ').map(|field| job[field].clone()))
+    };
+    let protective = job("keep zone prove protect_backups");
+    let site = "vm.web.kernel = '/boot/vmlinuz'\nbackup-job.nightly.schedule = '03:00'";
+
+    assert_eq!(cluster.steps(site, "--merge"), ["update backup-job nightly"]);
+    assert_eq!(job("vms paused"), json!([{ "all": false, "names": ["web"] }, true]));
+    assert_eq!(cluster.steps(site, ""), ["update backup-job nightly"]);
+    assert_eq!(job("vms paused"), json!([{ "all": true, "names": [] }, false]));
+    assert_eq!(job("keep zone prove protect_backups"), protective);
+    assert_eq!(cluster.steps(site, ""), [""; 0]);
+
+    let declared =
+        format!("{site}\nvm.web.protect = 'none'\nbackup-job.nightly.keep = '3'\nbackup-job.nightly.prove = false");
+    assert_eq!(cluster.steps(&declared, ""), ["update vm web", "update backup-job nightly"]);
+    assert_eq!(job("keep prove"), json!(["3", null]));
+}
+
+#[test]
+fn a_vm_that_was_handed_over_is_not_pruned() {
+    let cluster = TestCluster::with_pool();
+    cluster.add_user("ann", "admin --tag hr --net br0");
+    let site = |tags: &str| {
+        let vm = |name| format!("volume.{name}.size = '1M'\nvm.{name} = {{ volumes = ['{name}'], start = false }}\n");
+        let own = format!("vm.own = {{ kernel = '/boot/vmlinuz', start = false, tags = [{tags}] }}");
+        format!("site = 'shop'\n{}{}{own}", vm("retagged"), vm("given"))
+    };
+    cluster.apply(&site(""), "").success();
+    cluster.apply(&site("'hr'"), "").success();
+
+    cluster.run("vm set retagged --add-tag hr").success();
+    cluster.run("vm set given --managed-by office").success();
+    cluster.run("volume detach retagged").success();
+    assert_eq!(cluster.json("volume show given")["managed_by"], "office");
+
+    assert_eq!(cluster.steps("site = 'shop'", "--prune --prune-volumes --yes"), ["delete vm own"]);
 }
 
 #[test]

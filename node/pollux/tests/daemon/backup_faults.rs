@@ -30,7 +30,7 @@ fn wrong_settings_are_refused() {
     assert!(cluster.names("repo list").is_empty());
 
     let vault = tempfile::tempdir().unwrap();
-    cluster.run(&format!("repo add vault {}", vault.path().display())).success();
+    cluster.run(&format!("repo add vault {} --allow-unsafe-storage", vault.path().display())).success();
     assert_eq!(cluster.problem_codes(), ["recovery_key_unconfirmed"]);
     cluster.run("repo remove vault").failed(4, &["only copy of the recovery key"]);
     for (flags, code, words) in [
@@ -144,24 +144,46 @@ fn damaged_pack_is_named_and_repaired_by_the_next_backup() {
 }
 
 #[test]
-fn repository_in_memory_or_in_a_pool_gets_a_warning() {
+fn repository_in_memory_or_beside_a_pool_needs_consent() {
     let cluster = TestCluster::with_pool();
     let in_memory = tempfile::tempdir_in("/dev/shm").unwrap();
-    let added = cluster.run(&format!("repo add ram {}", in_memory.path().display())).success();
-    assert!(added.err.contains("warning: on host n1, repository ram is in memory"), "{added:?}");
-    assert!(!added.err.contains("pool"), "{added:?}");
+    let add = format!("repo add ram {}", in_memory.path().display());
+    cluster.run(&add).failed(4, &["on host n1, repository ram is in memory", "--allow-unsafe-storage"]);
+    assert_eq!(fs::read_dir(in_memory.path()).unwrap().count(), 0, "the refusal comes before the first file");
 
     let in_pool = cluster.dir().join("n1-fast/backups");
     let link = cluster.dir().join("link");
     fs::create_dir(&in_pool).unwrap();
     std::os::unix::fs::symlink(&in_pool, &link).unwrap();
-    let added = cluster.run(&format!("repo add vault {}", link.display())).success();
-    assert!(added.err.contains("repository vault is inside pool fast"), "{added:?}");
+    let add = format!("repo add vault {}", link.display());
+    cluster.run(&add).failed(4, &["repository vault is inside pool fast"]);
+    cluster.run(&format!("{add} --allow-unsafe-storage")).success();
+    cluster.run("repo set vault --timeout 2m").success();
+    cluster.run("repo verify vault").success();
 
     let beside = cluster.dir().join("beside");
     fs::rename(&in_pool, &beside).unwrap();
-    let moved = cluster.run(&format!("repo set vault --location {}", beside.display())).success();
-    assert!(moved.err.contains("shares a file system with pool fast"), "{moved:?}");
+    let relocate = format!("repo set vault --location {}", beside.display());
+    cluster.run(&relocate).failed(4, &["shares a file system with pool fast"]);
+    cluster.run(&format!("{relocate} --read-only")).success();
+    cluster.run("repo set vault --read-only=no").failed(4, &["shares a file system with pool fast"]);
+}
+
+#[test]
+fn pool_that_is_added_beside_a_repository_fails_its_verification() {
+    let cluster = TestCluster::new(2);
+    let vault = cluster.dir().join("vault");
+    fs::create_dir(&vault).unwrap();
+    cluster.run(&format!("repo add vault {}", vault.display())).success();
+    cluster.run("repo verify vault").success();
+
+    cluster.add_pools("fast");
+    cluster.run("repo verify vault").failed(7, &["n2", "shares a file system with pool fast"]);
+    assert!(cluster.problem_codes().contains(&"repository_failed".to_owned()));
+
+    cluster.run("repo set vault --allow-unsafe-storage").success();
+    cluster.run("repo verify vault").success();
+    assert!(!cluster.problem_codes().contains(&"repository_failed".to_owned()));
 }
 
 #[test]

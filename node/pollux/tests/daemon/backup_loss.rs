@@ -55,7 +55,9 @@ fn backups_of_an_earlier_cluster_are_watched_and_deleted_ones_are_not() {
     let deleted = cluster.back_up_web();
     let vanished = cluster.back_up_web();
     cluster.run("repo remove vault").success();
-    cluster.run(&format!("repo add vault {} --key {}", vault.display(), sheet.display())).success();
+    cluster
+        .run(&format!("repo add vault {} --key {} --allow-unsafe-storage", vault.display(), sheet.display()))
+        .success();
     cluster.run("repo prune vault").success();
 
     cluster.run(&format!("backup delete web --id {deleted} --yes")).success();

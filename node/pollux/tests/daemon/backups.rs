@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    os::unix::fs::FileExt as _,
+    os::unix::fs::{FileExt as _, MetadataExt as _},
     path::{Path, PathBuf},
     process::Command,
 };
@@ -38,7 +38,8 @@ impl TestCluster {
         let vault = self.dir().join("vault");
         let sheet = self.dir().join("sheet");
         fs::create_dir(&vault).unwrap();
-        fs::write(&sheet, self.run(&format!("repo add vault {} {flags}", vault.display())).success().out).unwrap();
+        let add = format!("repo add vault {} --allow-unsafe-storage {flags}", vault.display());
+        fs::write(&sheet, self.run(&add).success().out).unwrap();
         self.run(&format!("repo confirm vault --key {}", sheet.display())).success();
         (vault, sheet)
     }
@@ -99,12 +100,14 @@ fn new_cluster_restores_a_whole_vm_from_the_repository_and_its_key() {
     let add = format!("repo add vault {} --read-only --key", vault.display());
     fs::write(new.dir().join("wrong"), "ABCD-EFGH").unwrap();
     new.run(&format!("{add} {}/wrong", new.dir().display())).failed(2, &["the key does not open this repository"]);
-    new.run(&format!("repo add vault {}", vault.display())).failed(4, &["exists at this location", "--key"]);
+    new.run(&format!("repo add vault {} --allow-unsafe-storage", vault.display()))
+        .failed(4, &["exists at this location", "--key"]);
     new.run(&format!("{add} {}", sheet.display())).success();
     new.run("backup restore web --at 2001-01-01").failed(3, &["no backup of VM web from"]);
     new.run("backup restore web").success();
     assert_eq!(new.run("vm export web").success().out, definition);
     assert_eq!(new.names("volume list"), ["web", "web-firmware", "web-tpm"]);
+    assert_eq!(new.json("vm show web")["last_backup"], made["report"]["time"]);
     assert!(new.volume_content("web") == content);
     new.run("backup create web --to vault").failed(4, &["read-only"]);
 
@@ -115,6 +118,7 @@ fn new_cluster_restores_a_whole_vm_from_the_repository_and_its_key() {
     let image = new.dir().join("web.raw");
     new.run(&format!("backup get web --disk web --to {}", image.display())).success();
     assert!(fs::read(&image).unwrap() == content);
+    assert_eq!(fs::metadata(&image).unwrap().mode() & 0o777, 0o600);
     new.run(&format!("backup get web --disk web --to {}", image.display())).failed(4, &["exists already"]);
 }
 

@@ -264,8 +264,10 @@ fn a_quota_binds_users_but_not_admins() {
     for flags in ["--memory 1G", "--iops 501", "--cpu-weight 10000", "--priority high"] {
         ann.run(&format!("vm set web {flags}")).failed(4, &["quota"]);
     }
-    ann.run("vm set web --iops none").success();
-    assert_eq!(cluster.json("vm show web")["limits"]["iops"], 500);
+    ann.run("vm set web --iops none").failed(DENIED, &["restricted VM web to 100 IOPS"]);
+    ann.run("vm set second --iops 100").success();
+    ann.run("vm set second --iops none").success();
+    assert_eq!(cluster.json("vm show second")["limits"]["iops"], 500);
 
     // The VM's host proposes these.
     ann.run("vm start web --wait").success();
@@ -297,18 +299,46 @@ fn clone_and_rollback_name_a_disk_that_was_detached_since() {
 }
 
 #[test]
-fn a_job_can_protect_its_backups_from_a_teams_admin() {
+fn a_job_protects_its_backups_from_a_teams_admin() {
     let cluster = TestCluster::with_pool();
     cluster.add_vault("");
     cluster.vm_with_disk("web", "--tag shop");
     let ann = cluster.add_user("ann", "admin --tag shop");
-    cluster.run("backup job create nightly --vms all --at 02:00 --protect-backups").success();
-    cluster.run("backup job run nightly").success();
-    cluster.wait_json("backup job list", |jobs| !jobs[0]["last_success"].is_null() && jobs[0]["pending"] == 0);
-    let delete = format!("backup delete web --id {} --yes", cluster.json("backup list")[0]["id"].as_str().unwrap());
+    cluster.run("backup job create nightly --vms all --at 02:00 --keep 9").success();
+    for _ in 0..2 {
+        cluster.run("backup job run nightly").success();
+        cluster.wait_json("backup job list", |jobs| jobs[0]["pending"] == 0);
+    }
+    ann.run("backup create web").success();
+    let backups = cluster.json("backup list");
+    let delete =
+        |number: usize| ann.run(&format!("backup delete web --id {} --yes", backups[number]["id"].as_str().unwrap()));
 
-    ann.run(&delete).failed(DENIED, &["nightly"]);
-    assert!(cluster.run("backup job list").success().out.contains("(protected)"));
+    delete(2).success();
+    delete(0).failed(DENIED, &["nightly"]);
     cluster.run("backup job set nightly --protect-backups=no").success();
-    ann.run(&delete).success();
+    assert!(cluster.run("backup job list").success().out.contains("(unprotected)"));
+    delete(0).success();
+    cluster.run("backup job delete nightly").success();
+    delete(1).failed(DENIED, &["nightly"]);
+}
+
+#[test]
+fn a_teams_admin_rolls_back_its_vm_but_not_onto_another_network() {
+    let cluster = TestCluster::with_pool();
+    cluster.add_vault("");
+    cluster.vm_with_disk("web", "--tag hr --nic br0,vlan=30");
+    let on_other_network = cluster.json("backup create web")["backup"].as_str().unwrap().to_owned();
+    cluster.run("vm set web --nic br0,vlan=20").success();
+    cluster.run("backup create web").success();
+    let ann = cluster.add_user("ann", "admin --tag shop --net br0,vlan=20");
+    let ops = cluster.add_user("ops", "operator");
+    cluster.run("vm set web --remove-tag hr --add-tag shop --iops 100").success();
+
+    ops.run("backup rollback web --yes").failed(DENIED, &["needs admin"]);
+    ann.run(&format!("backup rollback web --id {on_other_network} --yes")).failed(DENIED, &["br0,vlan=20"]);
+    ann.run("backup rollback web --yes").success();
+
+    let web = cluster.json("vm show web");
+    assert_eq!((&web["tags"], &web["limits"]["iops"]), (&json!(["shop"]), &json!(100)));
 }

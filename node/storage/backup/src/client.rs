@@ -88,6 +88,25 @@ impl WorkerProgram {
         access: RepositoryAccess,
         with: OpenWith,
     ) -> Result<(BackupWorker, RepositoryKeys), WorkerError> {
+        let worker = self.start().await?;
+        let keys = worker.call(&Request::Open(Box::new(access), with)).await?;
+        Ok((worker, keys))
+    }
+
+    /// Lets a worker examine the file system of a directory, which need not have a repository yet. `pools` has the
+    /// name and the directory of each of this host's pools. The caller limits the time.
+    ///
+    /// # Errors
+    /// See [`WorkerErrorKind`].
+    pub async fn location_hazards(
+        &self,
+        directory: PathBuf,
+        pools: Vec<(String, PathBuf)>,
+    ) -> Result<Vec<LocationHazard>, WorkerError> {
+        self.start().await?.call(&Request::LocationHazards { directory, pools }).await
+    }
+
+    async fn start(&self) -> Result<BackupWorker, WorkerError> {
         let program = self.clone();
         let started = async { pollux_panics::spawn_blocking(move || program.spawn()).await? };
         let (socket, child) = started.await.map_err(|error: io::Error| {
@@ -97,9 +116,7 @@ impl WorkerProgram {
         let (calls, queue) = mpsc::channel(QUEUE_MAX);
         let failure = Arc::default();
         TaskTracker::new().spawn(supervise(socket, child, queue, Arc::clone(&failure)));
-        let worker = BackupWorker { calls, failure };
-        let keys = worker.call(&Request::Open(Box::new(access), with)).await?;
-        Ok((worker, keys))
+        Ok(BackupWorker { calls, failure })
     }
 
     fn spawn(&self) -> io::Result<(UnixStream, Child)> {
@@ -123,9 +140,9 @@ impl BackupWorker {
         self.call(&Request::RunInBackground { cgroup: cgroup.into() }).await
     }
 
-    /// Lists the backups of one VM, or of all.
-    pub async fn list(&self, vm: Option<&str>) -> Result<BackupList, WorkerError> {
-        self.call(&Request::List { vm: vm.map(Into::into) }).await
+    /// Lists all backups.
+    pub async fn list(&self) -> Result<BackupList, WorkerError> {
+        self.call(&Request::List).await
     }
 
     /// Begins a backup of disks with these names and sizes. Its base is `last`, or else the VM's newest backup.
@@ -193,11 +210,6 @@ impl BackupWorker {
     /// Opens the repository with its recovery key, as a new cluster would.
     pub async fn check_recovery_key(&self) -> Result<VerifyFindings, WorkerError> {
         self.call(&Request::CheckRecoveryKey).await
-    }
-
-    /// Examines the repository's file system. `pools` has the name and the directory of each of this host's pools.
-    pub async fn location_hazards(&self, pools: Vec<(String, PathBuf)>) -> Result<Vec<LocationHazard>, WorkerError> {
-        self.call(&Request::LocationHazards { pools }).await
     }
 
     /// Checks all that a restore in a new cluster needs, and reads a share of the data.

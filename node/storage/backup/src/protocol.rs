@@ -58,9 +58,7 @@ pub(crate) enum Request {
     RunInBackground {
         cgroup: String,
     },
-    List {
-        vm: Option<String>,
-    },
+    List,
     Begin {
         vm_identity: String,
         last: Option<u64>,
@@ -91,6 +89,7 @@ pub(crate) enum Request {
     },
     CheckRecoveryKey,
     LocationHazards {
+        directory: PathBuf,
         pools: Vec<(String, PathBuf)>,
     },
     Verify {

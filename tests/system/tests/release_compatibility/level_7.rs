@@ -84,6 +84,7 @@ pub(super) fn check_backups(cluster: &TestCluster, sum: &str) {
     assert_eq!(checksum(cluster, &volume_of("again")), sum);
 
     let _: Value = cluster.run("n1", &format!("repo confirm vault --key {STATE_ROOT}/n1/vault.txt")).json();
+    let _: Value = cluster.run("n1", "repo set vault --allow-unsafe-storage").json();
     // The daily verification may be under way.
     let verify = || cluster.run("n1", "repo verify vault --read 100").try_json::<Value>();
     let _ = wait_until("the repository to pass its verification", verify, Result::is_ok);

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     BackupCommand, RecycleBinCommand,
-    backup::{BackupTaskId, BackupTaskResult, BackupWork},
+    backup::{BackupTaskId, BackupTaskResult, BackupWork, RestoreOrigin},
 };
 
 /// One of them, chosen by the action.
@@ -82,6 +82,17 @@ impl StateMachineProptestDriver {
                 result: BackupTaskResult::Failed { code: name, reason: "no".into() },
             }
             .into(),
+            16 if action.one_in(2) => {
+                let volume = pick(state.volumes.keys().copied(), action).filter(|_| !odd);
+                BackupCommand::RollBackVm {
+                    vm,
+                    expected_generation: state.vms.get(&vm).map(|vm| vm.generation).unwrap_or_default(),
+                    spec: VmSpec { disks: volume.into_iter().map(AttachedDisk::data).collect(), ..spec(&name) }.into(),
+                    volume_names: volume.map(|volume| (volume, name)).into_iter().collect(),
+                    task: None,
+                }
+                .into()
+            }
             16 => restore_volume(&name, repository, &[PoolId(action.node)]).into(),
             17 => {
                 let disks = restoring.iter().map(|volume| AttachedDisk::data(volume.id)).collect();
@@ -90,6 +101,11 @@ impl StateMachineProptestDriver {
                     home: node,
                     desired: desired(action.variant),
                     original: Some(WEB),
+                    origin: pick(state.recycle_bin.vms.values(), action).map(|deleted| RestoreOrigin {
+                        identity: deleted.object.backup_identity(),
+                        repository,
+                        time: NOON,
+                    }),
                 }
                 .into()
             }

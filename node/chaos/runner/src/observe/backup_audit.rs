@@ -61,7 +61,8 @@ impl BackupAudit {
         let vault = dir.path().join("vault");
         let sheet = dir.path().join("sheet");
         fs::create_dir(&vault)?;
-        let added: serde_json::Value = testbed.nodes.query(0, &["repo", "add", "vault", &vault.to_string_lossy()])?;
+        let add = ["repo", "add", "vault", &vault.to_string_lossy(), "--allow-unsafe-storage"];
+        let added: serde_json::Value = testbed.nodes.query(0, &add)?;
         fs::write(&sheet, added.to_string())?;
         testbed.run_checked(0, &to_args(&["repo", "confirm", "vault", "--key", &sheet.to_string_lossy()]))?;
         testbed.run_checked(0, &split_args("backup job create minutely --vms all --every 1m --keep 65535"))?;

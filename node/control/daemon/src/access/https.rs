@@ -223,7 +223,7 @@ async fn cluster_credential(service: &AccessService) -> Result<HttpsServerKeyAnd
 }
 
 /// The names and addresses by which people reach this host.
-async fn subject_names(cluster: &ClusterHandle) -> Vec<String> {
+pub(crate) async fn subject_names(cluster: &ClusterHandle) -> Vec<String> {
     let node = cluster.identity.name();
     let read = async |path| tokio::fs::read_to_string(path).await.unwrap_or_default();
     let listed = [read("/proc/sys/kernel/hostname").await, read("/etc/hosts").await].join("\n");

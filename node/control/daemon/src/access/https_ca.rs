@@ -2,12 +2,14 @@
 
 use std::{net::IpAddr, time::Duration};
 
+use futures::future::join_all;
 use pollux_api::{ApiError, ErrorCode};
 use pollux_auth::{HttpsCa, HttpsSigningRequest, RevokedNodeCertificates};
-use pollux_state::AccessCommand;
+use pollux_state::{AccessCommand, Refusal, feature_level::NAME_CONSTRAINTS_SINCE};
 use pollux_wire::rpc_error_codes::{BoxError, RemoteError};
 
 use crate::{
+    api_errors::refusal_error,
     cluster_handle::ClusterHandle,
     nodes::ca_key_replication::ClusterCaKeyError,
     peers::rpc::{RpcMethod, ask},
@@ -21,10 +23,8 @@ pub(crate) const NAMES_MAX: usize = 32;
 pub(crate) async fn certificate(service: &CaKeyService) -> Result<Vec<u8>, ApiError> {
     // `ca_certificate` belongs to the CA for HTTPS. Only a node with the cluster's CA key can produce it.
     if service.cluster.applied().access.ca_certificate.is_empty() {
-        let certificate = query_key_holders(service, || ask::HttpsCaCertificate).await.map_err(|error| {
-            ApiError::new(ErrorCode::NodeUnreachable, error.to_string())
-                .hint("start a node that has it; `pollux cluster share-key` copies it to another one")
-        })?;
+        let created = query_key_holders(service, || ask::HttpsCaCertificate).await;
+        let certificate = created.map_err(|error| key_holder_error(&error))?;
         service.cluster.propose_for_index(AccessCommand::OfferCaCertificate { certificate }.into()).await?;
     }
 
@@ -35,6 +35,32 @@ pub(crate) async fn certificate(service: &CaKeyService) -> Result<Vec<u8>, ApiEr
         return Err(error.hint("try again in a moment"));
     }
     Ok(certificate)
+}
+
+/// A certificate of the same CA that vouches only for the hosts. One that does not respond is covered under its node
+/// name and its address in the cluster.
+pub(crate) async fn constrained_certificate(service: &CaKeyService) -> Result<Vec<u8>, ApiError> {
+    let state = service.cluster.applied();
+    if state.level < NAME_CONSTRAINTS_SINCE {
+        return Err(refusal_error(&Refusal::LevelTooLow { needed: NAME_CONSTRAINTS_SINCE, cluster: state.level }));
+    }
+
+    let down = service.cluster.down_nodes().await;
+    let mut names = Vec::new();
+    let mut queries = Vec::new();
+    for host in state.hosts() {
+        names.extend([host.name.clone(), host.address.ip().to_string()]);
+        queries.push(service.peers.query_unless_down(host.id, &down, ask::HttpsNames));
+    }
+    names.extend(join_all(queries).await.into_iter().flatten().flatten());
+
+    let created = query_key_holders(service, || ask::ConstrainedCaCertificate(names.clone())).await;
+    created.map_err(|error| key_holder_error(&error))
+}
+
+fn key_holder_error(error: &ClusterCaKeyError) -> ApiError {
+    ApiError::new(ErrorCode::NodeUnreachable, error.to_string())
+        .hint("start a node that has it; `pollux cluster share-key` copies it to another one")
 }
 
 /// The certificates of removed nodes.
@@ -80,11 +106,19 @@ pub(crate) fn local_certificate(service: &CaKeyService) -> Result<Vec<u8>, Clust
     local_authority(service)?.certificate().map_err(ClusterCaKeyError::Trust)
 }
 
+/// Creates [`constrained_certificate`] with the CA key on this node.
+pub(crate) fn constrain_local(service: &CaKeyService, mut names: Vec<String>) -> Result<Vec<u8>, ClusterCaKeyError> {
+    let state = service.cluster.applied();
+    let nodes: Vec<&str> = state.hosts().map(|node| node.name.as_str()).collect();
+    names.retain(|name| is_allowed_name(&nodes, name));
+    local_authority(service)?.constrained_certificate(&names).map_err(ClusterCaKeyError::Trust)
+}
+
 /// Signs a node's HTTPS certificate with the CA key on this node.
 pub(crate) fn sign_local(service: &CaKeyService, request: &HttpsSigningRequest) -> Result<Vec<u8>, ClusterCaKeyError> {
     let state = service.cluster.applied();
     let nodes: Vec<&str> = state.hosts().map(|node| node.name.as_str()).collect();
-    // Browsers that trust this CA do so for any site, so it signs only hosts' names, `localhost` and IP addresses.
+    // Some clients trust this CA for any site, so it signs only hosts' names, `localhost` and IP addresses.
     if request.names.len() > NAMES_MAX || !request.names.iter().all(|name| is_allowed_name(&nodes, name)) {
         return Err(ClusterCaKeyError::InvalidNames);
     }
@@ -93,8 +127,7 @@ pub(crate) fn sign_local(service: &CaKeyService, request: &HttpsSigningRequest) 
         .map_err(ClusterCaKeyError::Trust)
 }
 
-/// True for `localhost`, an IP address, or a name that begins with that of a node. Browsers trust the CA for any site,
-/// so it must not sign others.
+/// True for `localhost`, an IP address, or a name that begins with that of a node.
 fn is_allowed_name(nodes: &[&str], name: &str) -> bool {
     let is_plain = name.bytes().all(|letter| letter.is_ascii_alphanumeric() || b"-.".contains(&letter));
     let is_of_node = is_plain && name.split('.').next().is_some_and(|first| nodes.contains(&first));

@@ -79,6 +79,16 @@ impl Users for AccessService {
         Ok(RemoteAccessView { caller: caller::current(), certificate, fingerprint, ports })
     }
 
+    async fn access_for_browsers(&self) -> Result<RemoteAccessView, ApiError> {
+        let mut access = self.access().await?;
+        if access.certificate.is_some() {
+            let certificate = Box::pin(https_ca::constrained_certificate(&self.ca_key)).await?;
+            access.certificate = Some(pollux_auth::pem(&certificate));
+            access.fingerprint = Some(pollux_auth::fingerprint(&certificate));
+        }
+        Ok(access)
+    }
+
     async fn users(&self) -> Result<Vec<UserView>, ApiError> {
         Ok(self.cluster.applied().access.users.iter().map(view).collect())
     }

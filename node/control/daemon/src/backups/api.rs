@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use pollux_api::{
     ApiError, BackupDetailView, BackupDiskView, BackupTaskState, BackupTaskView, BackupView, CreateBackup, ErrorCode,
-    PROOF_TIMEOUT_MS_DEFAULT, ProveBackup, RestoreBackup, RestoredVmView,
+    PROOF_TIMEOUT_MS_DEFAULT, ProveBackup, RestoreBackup, RestoredVmView, RollBackToBackup,
 };
 use pollux_backup::{BackupDisk, BackupInfo, BackupWorker, DiskContents};
 use pollux_disk::nbd::{self, NbdServeOptions};
@@ -17,12 +17,13 @@ use pollux_state::{
     },
     feature_level::BACKUP_INVENTORY_SINCE,
     id::VmId,
+    vm::Vm,
 };
 use tokio::net::UnixStream;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    backup_task::{backups_in_use, vm_identity, vm_with_identity},
+    backup_task::{backups_in_use, vm_with_identity},
     definition::Definition,
     inventory::Inventory,
     reading::{open_backup, reopen_backup},
@@ -55,7 +56,7 @@ impl Backups for BackupService {
     }
 
     async fn vm_backups(&self, name: &str, vm: &str) -> Result<Vec<BackupView>, ApiError> {
-        self.list_backups(name, Some(vm)).await
+        self.list_backups(name, Some(vm.to_owned())).await
     }
 
     async fn backup(&self, name: &str, id: &str) -> Result<BackupDetailView, ApiError> {
@@ -97,6 +98,16 @@ impl Backups for BackupService {
         let restore = Box::pin(async move { service.restore_vm(&repository, id, request, None).await });
         let interrupted = ApiError::unknown("the daemon is stopping; the VM may have been created");
         self.local.run_job(restore, interrupted.hint("see `pollux vm list`")).await
+    }
+
+    async fn roll_back_to_backup(
+        &self,
+        name: &str,
+        id: &str,
+        request: RollBackToBackup,
+    ) -> Result<BackupTaskView, ApiError> {
+        let repository = self.repository_of_visible_backup(name, id).await?;
+        Box::pin(self.queue_rollback(&repository, parse_id(id)?, request)).await
     }
 
     /// Queues a restore test, which boots the backup as a temporary VM.
@@ -156,11 +167,11 @@ impl BackupService {
         self.backup_task(&id.0.to_string()).await
     }
 
-    /// Refuses to delete a backup that a restore or a task may still need. Only an admin may delete one that its job
-    /// protects.
+    /// Refuses to delete a backup that a restore or a task may still need. An admin with limits may delete that of a
+    /// job only while the job exists and says so.
     fn check_deletable(&self, repository: RepositoryId, backup: &BackupInfo, id: &str) -> Result<(), ApiError> {
         if let Some(job) = &backup.job
-            && self.cluster.applied().backups.job_named(job).is_some_and(|job| job.settings.protects_backups)
+            && self.cluster.applied().backups.job_named(job).is_none_or(|job| job.settings.protects_backups)
         {
             let action = format!("delete a backup of the job {job}");
             pollux_http::caller::require_role(pollux_api::UserRole::Admin, &action)?;
@@ -184,16 +195,24 @@ impl BackupService {
         find_repository(&*self.cluster.current_state().await, name).cloned()
     }
 
-    async fn list_backups(&self, name: &str, vm: Option<&str>) -> Result<Vec<BackupView>, ApiError> {
+    async fn list_backups(&self, name: &str, vm: Option<String>) -> Result<Vec<BackupView>, ApiError> {
         let repository = self.current_repository(name).await?;
         let _permit = wait_for_worker_slot(self).await?;
         let list = workers::open(self, &repository)
             .await?
-            .list(vm)
+            .list()
             .await
             .map_err(|error| worker_error(&self.cluster, name, &error))?;
         let state = self.cluster.applied();
-        Ok(self.visible_backups(list.backups).map(|info| views::backup(&state, &repository, info)).collect())
+        let visible = self.visible_backups(list.backups);
+        blocking(move || {
+            let mut backups: Vec<BackupInfo> = visible.collect();
+            if let Some(vm) = vm {
+                retain_vms_called(&state, &vm, &mut backups);
+            }
+            backups.into_iter().map(|info| views::backup(&state, &repository, info)).collect()
+        })
+        .await
     }
 
     /// The backups that the caller may see. A user who is limited to tags sees those of the VMs that they have now.
@@ -201,7 +220,7 @@ impl BackupService {
         let own: Option<BTreeSet<String>> = if visibility::everything() {
             None
         } else {
-            Some(self.cluster.applied().vms.values().filter(|vm| visibility::vm(vm)).map(vm_identity).collect())
+            Some(self.cluster.applied().vms.values().filter(|vm| visibility::vm(vm)).map(identity_text).collect())
         };
         all.into_iter().filter(move |info| own.as_ref().is_none_or(|own| own.contains(&info.vm_identity)))
     }
@@ -226,7 +245,7 @@ impl BackupService {
         let number = parse_id(id)?;
         let name = &repository.name;
         let worker = workers::open(self, repository).await?;
-        let list = worker.list(None).await.map_err(|error| worker_error(&self.cluster, name, &error))?;
+        let list = worker.list().await.map_err(|error| worker_error(&self.cluster, name, &error))?;
 
         let Some(backup) = self.visible_backups(list.backups).find(|backup| backup.id == number) else {
             return Err(ApiError::new(ErrorCode::BackupNotFound, format!("repository {name} has no backup {id}"))
@@ -234,6 +253,19 @@ impl BackupService {
         };
         Ok((worker, backup))
     }
+}
+
+fn identity_text(vm: &Vm) -> String {
+    vm.backup_identity().to_string()
+}
+
+/// Keeps all backups of each VM that has this name, had it when it was deleted, or has a backup under it.
+fn retain_vms_called(state: &ClusterState, name: &str, backups: &mut Vec<BackupInfo>) {
+    let deleted = state.recycle_bin.vms.values().map(|deleted| &deleted.object).filter(|vm| vm.spec.name == name);
+    let known = state.vm_named(name).into_iter().chain(deleted).filter(|vm| visibility::vm(vm)).map(identity_text);
+    let former = backups.iter().filter(|backup| backup.vm == name).map(|backup| backup.vm_identity.clone());
+    let identities: BTreeSet<String> = known.chain(former).collect();
+    backups.retain(|backup| identities.contains(&backup.vm_identity));
 }
 
 /// True if a running task may have made this backup. Its report would put a deleted backup into the inventory.
@@ -245,7 +277,7 @@ fn is_unreported(state: &ClusterState, repository: RepositoryId, backup: &Backup
         .is_some_and(|repository| repository.inventory.backups.contains_key(&backup.id));
     let is_its_task = |task: &BackupTask| {
         let is_same_vm =
-            task.vm.and_then(|vm| state.vms.get(&vm)).is_some_and(|vm| vm_identity(vm) == backup.vm_identity);
+            task.vm.and_then(|vm| state.vms.get(&vm)).is_some_and(|vm| identity_text(vm) == backup.vm_identity);
         task.is_backup() && task.repository == repository && is_same_vm
     };
     // The inventory is the log's list of backups, which does not exist below this level. A backup that is in it has

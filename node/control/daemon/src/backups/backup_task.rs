@@ -28,8 +28,8 @@ use pollux_mirror::VolumeChunkSet;
 use pollux_pools::{HeldIdleVolume, NodeStorage};
 use pollux_state::{
     ClusterState, UnixMs,
-    backup::{BackupReport, BackupRepository, BackupTask, BackupTaskTerm, BackupWork},
-    id::{VmId, VolumeId},
+    backup::{BackupIdentity, BackupReport, BackupRepository, BackupTask, BackupTaskTerm},
+    id::VolumeId,
     vm::Vm,
     volume::VolumeHoldPurpose,
 };
@@ -49,23 +49,15 @@ use crate::services::BackupService;
 /// The limit for the guest's pause, which normally takes milliseconds.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
 
-/// Tells a VM from all others in any cluster, also after it was renamed.
-pub(super) fn vm_identity(vm: &Vm) -> String {
-    format!("{}-{}", vm.id.0, vm.created_at)
-}
-
-/// The VM that has this [identity](vm_identity), if it still exists.
+/// The VM whose backups carry this identity, if it still exists.
 pub(super) fn vm_with_identity<'a>(state: &'a ClusterState, identity: &str) -> Option<&'a Vm> {
-    let (id, _) = identity.split_once('-')?;
-    state.vms.get(&VmId(id.parse().ok()?)).filter(|vm| vm_identity(vm) == identity)
+    state.vm_with_backup_identity(BackupIdentity::parse(identity)?)
 }
 
 /// The backups that are being restored or tested.
 pub(super) fn backups_in_use(state: &ClusterState) -> Vec<u64> {
-    let tested =
-        |task: &BackupTask| if let BackupWork::RestoreTest { backup, .. } = task.work { Some(backup) } else { None };
     let restored = state.restoring_volumes().map(|(_, restore)| restore.backup);
-    restored.chain(state.backups.tasks.find(BackupTaskTerm::Active).filter_map(tested)).collect()
+    restored.chain(state.backups.tasks.find(BackupTaskTerm::Active).filter_map(|task| task.work.source())).collect()
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -145,8 +137,8 @@ impl BackupPass<'_> {
             .last_backup(self.vm.id, self.repository.id)
             .map(|report| report.backup);
         let sizes = self.disks.iter().map(|disk| (disk.name.clone(), disk.size)).collect();
-        let begin =
-            async { self.worker.begin(&vm_identity(&self.vm), last, sizes).await.map_err(|error| self.failed(&error)) };
+        let identity = self.vm.backup_identity().to_string();
+        let begin = async { self.worker.begin(&identity, last, sizes).await.map_err(|error| self.failed(&error)) };
         let plan = unless_cancelled(cancel, begin).await?;
         // Preparing the backup may have found damage in the repository. That is reported, and the backup goes on.
         cancel
@@ -210,7 +202,7 @@ impl BackupPass<'_> {
         let info = BackupInfo {
             id,
             vm: vm.spec.name.clone(),
-            vm_identity: vm_identity(vm),
+            vm_identity: vm.backup_identity().to_string(),
             job: self.task.job.and_then(|job| Some(state.backups.jobs.get(&job)?.name.clone())),
             time,
             quiesced: pause.as_ref().is_some_and(TimedGuestPauseGuard::is_frozen),

@@ -6,7 +6,7 @@ use pollux_api::{ApiError, CreateVm, ErrorCode, vm_file::VmSpecFile};
 use pollux_backup::{BackupContents, BackupFiles};
 use pollux_state::{
     ClusterState,
-    id::VmId,
+    backup::BackupIdentity,
     smbios_uuid::SmbiosUuid,
     vm::{DiskRole, Vm, VmSpec},
     volume::Volume,
@@ -34,8 +34,8 @@ pub(super) struct Definition {
     /// The serial numbers, by volume.
     pub(super) serials: BTreeMap<String, String>,
     pub(super) hardware: Hardware,
-    /// The ID that it had.
-    pub(super) original: Option<VmId>,
+    /// The VM that was backed up.
+    pub(super) identity: Option<BackupIdentity>,
 }
 
 /// The volumes that a backup has: all but ISOs.
@@ -83,8 +83,7 @@ impl Definition {
         let hardware =
             if files.hardware.is_empty() { Ok(Hardware::default()) } else { serde_json::from_str(&files.hardware) };
         Ok(Self {
-            // The identity is `ID-CREATED`.
-            original: info.vm_identity.rsplit_once('-').and_then(|(id, _)| id.parse().ok()).map(VmId),
+            identity: BackupIdentity::parse(&info.vm_identity),
             serials: std::mem::take(&mut file.serials),
             vm: file.into(),
             hardware: hardware.map_err(|error| unreadable(&error))?,

@@ -7,8 +7,8 @@ use pollux_backup::{BackupList, BackupWorker, WorkerError};
 use pollux_http::blocking;
 use pollux_state::{
     BackupCommand,
-    backup::{BackupInventory, BackupRepository, RecordedBackup},
-    feature_level::BACKUP_INVENTORY_SINCE,
+    backup::{BackupIdentity, BackupInventory, BackupRepository, RecordedBackup},
+    feature_level::{BACKUP_IDENTITIES_SINCE, BACKUP_INVENTORY_SINCE},
     limits::INVENTORY_BACKUPS_MAX,
 };
 
@@ -36,6 +36,8 @@ pub(super) struct Differences {
     pub(super) damaged_files: Vec<String>,
     /// The backups that only the repository has, oldest first.
     unrecorded: Vec<(u64, RecordedBackup)>,
+    /// The backups that the inventory has without their VM's identity, each with it.
+    unidentified: Vec<(u64, RecordedBackup)>,
     /// The inventory's version before the repository was listed.
     version: u64,
 }
@@ -63,8 +65,9 @@ impl Inventory<'_> {
     async fn compare_once(&self) -> Result<Differences, ApiError> {
         // The inventory first, so that the listing covers every backup in it.
         let inventory = repository_by_id(&self.service.cluster, self.repository.id)?.inventory;
-        let list = self.worker.list(None).await.map_err(|error| self.failed(&error))?;
-        blocking(move || Differences::between(&inventory, list)).await
+        let list = self.worker.list().await.map_err(|error| self.failed(&error))?;
+        let with_identities = self.service.cluster.applied().level >= BACKUP_IDENTITIES_SINCE;
+        blocking(move || Differences::between(&inventory, list, with_identities)).await
     }
 
     /// Records the backups that an older version or an earlier cluster has made. What fails is left for the next time.
@@ -79,7 +82,7 @@ impl Inventory<'_> {
         let room = INVENTORY_BACKUPS_MAX.saturating_sub(self.service.cluster.applied().backups.recorded_backups());
         let skipped = differences.unrecorded.len().saturating_sub(room);
         let newest = &differences.unrecorded[skipped..];
-        for backups in newest.chunks(BACKUPS_PER_ENTRY) {
+        for backups in newest.chunks(BACKUPS_PER_ENTRY).chain(differences.unidentified.chunks(BACKUPS_PER_ENTRY)) {
             let repository = self.repository.id;
             // The log refuses this if a backup has left the inventory since the listing. Otherwise a deleted backup
             // could be recorded again.
@@ -132,24 +135,31 @@ impl Inventory<'_> {
 impl Differences {
     /// Finds the backups that the log has recorded but the repository lacks (`missing`), and the reverse
     /// (`unrecorded`).
-    fn between(inventory: &BackupInventory, list: BackupList) -> Self {
+    fn between(inventory: &BackupInventory, list: BackupList, with_identities: bool) -> Self {
         let listed: BTreeSet<u64> = list.backups.iter().map(|backup| backup.id).collect();
         let missing = inventory.backups.iter().filter(|(id, _)| !listed.contains(id));
         let mut missing: Vec<_> = missing.map(|(id, backup)| (*id, backup.clone())).collect();
         missing.sort_by_key(|(_, backup)| backup.time);
 
-        let unrecorded = list.backups.into_iter().filter(|backup| !inventory.backups.contains_key(&backup.id));
-        let unrecorded = unrecorded.map(|backup| (backup.id, RecordedBackup { vm: backup.vm, time: backup.time }));
-        Self {
-            missing,
-            damaged_files: list.damaged_files,
-            unrecorded: unrecorded.collect(),
-            version: inventory.version,
+        let mut unrecorded = Vec::new();
+        let mut unidentified = Vec::new();
+        for backup in list.backups {
+            let identity = BackupIdentity::parse(&backup.vm_identity).filter(|_| with_identities);
+            let found = (backup.id, RecordedBackup { vm: backup.vm, time: backup.time, identity });
+            match inventory.backups.get(&backup.id) {
+                None => unrecorded.push(found),
+                Some(recorded) if recorded.identity.is_none() && identity.is_some() => unidentified.push(found),
+                Some(_) => {}
+            }
         }
+        Self { missing, damaged_files: list.damaged_files, unrecorded, unidentified, version: inventory.version }
     }
 
     pub(super) fn into_view(self) -> RepositoryLossView {
-        let view = |(id, RecordedBackup { vm, time })| MissingBackupView { id: backup_id(id), vm, time };
+        let view = |(id, RecordedBackup { vm, time, identity })| {
+            let vm_identity = identity.as_ref().map(BackupIdentity::to_string).unwrap_or_default();
+            MissingBackupView { id: backup_id(id), vm, vm_identity, time }
+        };
         RepositoryLossView { missing: self.missing.into_iter().map(view).collect(), damaged_files: self.damaged_files }
     }
 }

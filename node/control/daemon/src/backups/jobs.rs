@@ -11,6 +11,7 @@ use pollux_http::{BackupJobs, blocking};
 use pollux_state::{
     BackupCommand, ClusterState, UnixMs,
     backup::{BackupJob, BackupJobSettings, BackupTask, VmSelection},
+    feature_level::QUOTAS_SINCE,
 };
 
 use super::{api::proof, problems::JobStatus, workers::destination};
@@ -101,7 +102,7 @@ fn new_settings(state: &ClusterState, given: SetBackupJob) -> Result<BackupJobSe
         restore_test: None,
         paused: false,
         overdue_after_ms: OVERDUE_AFTER_MS_DEFAULT,
-        protects_backups: false,
+        protects_backups: state.level >= QUOTAS_SINCE,
         managed_by: String::new(),
     };
     changed(state, defaults, given)

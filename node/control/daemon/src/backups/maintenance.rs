@@ -9,7 +9,7 @@ use pollux_state::{
     backup::{
         BackupRepository, BackupTask, BackupTaskResult, BackupWork, RecordedBackup, RepositoryDamage, RepositoryId,
     },
-    feature_level::BACKUP_INVENTORY_SINCE,
+    feature_level::{BACKUP_IDENTITIES_SINCE, BACKUP_INVENTORY_SINCE},
     limits::DAMAGED_BACKUPS_MAX,
 };
 
@@ -76,10 +76,15 @@ pub(super) async fn verify(
     // A verification looks at every backup, so its result replaces all earlier marks. A pass clears them.
     let damage = error.as_ref().map(|error| damage(error, &findings, &BTreeSet::new()));
     record_damage(&service.cluster, repository.id, damage).await?;
-    match error {
-        Some(error) => Err(error),
-        None => Ok(BackupTaskResult::Passed),
+    if let Some(error) = error {
+        return Err(error);
     }
+
+    // A pool may have been added beside it since. Below this level, an admin's consent is not recorded.
+    if service.cluster.applied().level >= BACKUP_IDENTITIES_SINCE {
+        service.check_storage_is_safe(&repository.name, &repository.settings).await?;
+    }
+    Ok(BackupTaskResult::Passed)
 }
 
 /// Raises a problem for the damage that other work than a verification has found, and may have repaired.

@@ -17,10 +17,12 @@ mod repositories;
 mod repository_check;
 mod restore;
 mod restore_test;
+mod rollback;
 mod runner;
 mod scheduler;
 mod secrets;
 mod task_error;
+mod unsafe_storage;
 mod views;
 mod workers;
 
@@ -32,6 +34,7 @@ pub(crate) use self::{
     restore_test::probe_local_guest,
     scheduler::lead,
     secrets::local_secrets,
+    unsafe_storage::local_hazards,
 };
 use crate::services::BackupService;
 

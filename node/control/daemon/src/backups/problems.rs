@@ -204,7 +204,7 @@ fn maintenance_problem(state: &ClusterState, task: &BackupTask) -> Option<Proble
     let verb = match task.work {
         BackupWork::Prune | BackupWork::PruneNow => "prune",
         BackupWork::Verify { .. } => "verify",
-        BackupWork::Backup { .. } | BackupWork::RestoreTest { .. } => return None,
+        BackupWork::Backup { .. } | BackupWork::RestoreTest { .. } | BackupWork::Rollback { .. } => return None,
     };
     let (_, reason) = task.failure()?;
 

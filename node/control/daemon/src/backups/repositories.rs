@@ -10,6 +10,7 @@ use pollux_http::Repositories;
 use pollux_state::{
     BackupCommand,
     backup::{BackupRepository, BackupWork, RepositorySettings, SecretsId},
+    feature_level::BACKUP_IDENTITIES_SINCE,
 };
 
 use super::{
@@ -44,6 +45,7 @@ impl Repositories for BackupService {
             object_lock_ms: None,
             as_of,
             timeout_ms: REPOSITORY_TIMEOUT_MS_DEFAULT,
+            allows_unsafe_storage: false,
         };
         let settings = self.changed_settings(defaults, &given)?;
         // Without a key the repository would be created, which is a write.
@@ -55,6 +57,10 @@ impl Repositories for BackupService {
         // The dry run comes first, because the next step may create the repository's files.
         let command = BackupCommand::AddRepository { name: name.clone(), settings: settings.clone() }.into();
         self.cluster.dry_run(&*self.cluster.current_state().await, [&command])?;
+
+        if !given.allow_unsafe_storage {
+            self.check_storage_is_safe(&name, &settings).await?;
+        }
 
         let is_new = given.key.is_none();
         let secrets = self.try_settings(&name, &settings, given, None).await?;
@@ -89,6 +95,10 @@ impl Repositories for BackupService {
             BackupCommand::ChangeRepository { repository: old.id, expected_settings, settings: settings.clone() }
                 .into();
         self.cluster.dry_run(&state, [&command])?;
+        let is_new_destination = settings.location != old.settings.location || old.settings.read_only;
+        if is_new_destination && !request.allow_unsafe_storage {
+            self.check_storage_is_safe(name, &settings).await?;
+        }
 
         let known = match secrets::fetch(self, old).await {
             Ok(known) => Some(known),
@@ -221,9 +231,12 @@ impl Repositories for BackupService {
         // A user with limits has the backups of the VMs that they have now.
         if !visibility::everything() {
             differences.missing.retain(|(_, backup)| {
-                // The inventory has only the VM's name. A backup from before its creation belongs to an earlier
-                // namesake.
-                state.vm_named(&backup.vm).is_some_and(|vm| visibility::vm(vm) && vm.created_at <= backup.time)
+                let vm = match backup.identity {
+                    Some(identity) => state.vm_with_backup_identity(identity),
+                    // A backup from before the VM's creation belongs to an earlier namesake.
+                    None => state.vm_named(&backup.vm).filter(|vm| vm.created_at <= backup.time),
+                };
+                vm.is_some_and(visibility::vm)
             });
         }
         Ok(differences.into_view())
@@ -297,7 +310,10 @@ impl BackupService {
         let location: RepositoryLocation = typed
             .parse()
             .map_err(|error| ApiError::invalid(format!("the location of the repository is invalid: {error}")))?;
+        // Older daemons cannot record the consent. Until they are upgraded, it counts only for this request.
+        let consents = change.allow_unsafe_storage && self.cluster.applied().level >= BACKUP_IDENTITIES_SINCE;
         let settings = RepositorySettings {
+            allows_unsafe_storage: consents || (old.allows_unsafe_storage && location.to_string() == old.location),
             location: location.to_string(),
             // Hosts fetch the keys and credentials under this name, so a new name makes them replace their copies.
             secrets: SecretsId(self.random_id()),

@@ -1,7 +1,5 @@
 //! Opens a repository from every host, and with its recovery key.
 
-use std::collections::BTreeMap;
-
 use futures::future::join_all;
 use pollux_api::{ApiError, ErrorCode, RepositoryCheckView, RepositoryHostCheck};
 use pollux_backup::{BackupWorker, LocationHazard};
@@ -13,10 +11,11 @@ use pollux_state::{
 
 use super::{
     maintenance::{lost_key_file_text, repaired_files_text, report_findings},
+    unsafe_storage::{describe_hazards, local_hazards},
     views,
     workers::{self, find_repository, repository_by_id, wait_for_worker_slot, worker_error},
 };
-use crate::{name_list_format::format_names, peers::rpc::ask, services::BackupService};
+use crate::{peers::rpc::ask, services::BackupService};
 
 impl BackupService {
     /// Lets every host open the repository.
@@ -48,27 +47,24 @@ impl BackupService {
         let replies = join_all(queries).await;
 
         let mut hosts = Vec::new();
-        let mut hosts_by_hazard: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+        let mut hazards_by_host = Vec::new();
         for ((_, node), reply) in nodes.iter().zip(replies) {
             let error = match reply {
                 None => Some(format!("{node} does not respond")),
                 Some(Err(error)) => Some(error.message),
                 Some(Ok(hazards)) => {
-                    for hazard in &hazards {
-                        hosts_by_hazard.entry(hazard_text(hazard)).or_default().push(node);
-                    }
+                    hazards_by_host.push((node.as_str(), hazards));
                     None
                 }
             };
             hosts.push(RepositoryHostCheck { node: node.clone(), error });
         }
 
-        let warning = |(hazard, nodes)| format!("on {}, repository {name} {hazard}", format_names("host", nodes));
         Ok(RepositoryCheckView {
             repository: views::repository(&state, repository),
             hosts,
             recovery_key: None,
-            warnings: hosts_by_hazard.into_iter().map(warning).collect(),
+            warnings: describe_hazards(name, hazards_by_host),
         })
     }
 
@@ -104,21 +100,6 @@ impl BackupService {
     }
 }
 
-fn hazard_text(hazard: &LocationHazard) -> String {
-    match hazard {
-        LocationHazard::InMemory => "is in memory (tmpfs or ramfs): a reboot erases all backups".into(),
-        LocationHazard::InsidePool(pool) => {
-            format!("is inside pool {pool}: backups can fill the pool, and are lost together with its volumes")
-        }
-        LocationHazard::BesidePool(pool) => {
-            format!(
-                "shares a file system with pool {pool}: backups can fill the pool, and are lost together with its \
-                 volumes"
-            )
-        }
-    }
-}
-
 /// Opens a repository from this host, once that has applied the log up to `index`.
 pub(crate) async fn check_repository(service: &BackupService, id: RepositoryId, index: u64) -> Result<(), ApiError> {
     inspect_repository(service, id, index).await.map(drop)
@@ -132,11 +113,8 @@ pub(crate) async fn inspect_repository(
 ) -> Result<Vec<LocationHazard>, ApiError> {
     service.cluster.wait_applied(index).await?;
     let repository = repository_by_id(&service.cluster, id)?;
-    let state = service.cluster.applied();
-    let own_pools = state.pools.values().filter(|pool| pool.is_on(service.cluster.identity.node()));
-    let pools = own_pools.map(|pool| (pool.name.clone(), pool.path.clone().into())).collect();
-
-    let _permit = wait_for_worker_slot(service).await?;
-    let worker = workers::open(service, &repository).await?;
-    worker.location_hazards(pools).await.map_err(|error| worker_error(&service.cluster, &repository.name, &error))
+    let permit = wait_for_worker_slot(service).await?;
+    workers::open(service, &repository).await?;
+    drop(permit);
+    Ok(local_hazards(service, &repository.settings.location).await)
 }

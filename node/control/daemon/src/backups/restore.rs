@@ -6,11 +6,12 @@ use bytesize::ByteSize;
 use pollux_api::{
     ApiError, CreateVm, ErrorCode, PoolState, PoolView, Protection, RestoreBackup, RestoredVmView, SetVmAffinity,
 };
-use pollux_backup::DiskContents;
+use pollux_backup::{BackupContents, DiskContents};
 use pollux_state::{
     BackupCommand, ClusterState, Command, VolumeCommand,
     apply::lookup::VmTerm,
-    backup::{BackupRepository, BackupTaskId},
+    backup::{BackupIdentity, BackupRepository, BackupTaskId, RestoreOrigin},
+    feature_level::BACKUP_IDENTITIES_SINCE,
     id::MacAddr,
     limits::{INITIAL_REPLICAS_MAX, NAME_MAX},
     validation::check_name,
@@ -61,23 +62,17 @@ impl BackupService {
         check_names_and_macs_free(&state, &definition.vm, &names, is_test)?;
 
         let pools = self.choose_pools(&definition, disks, request.pools, is_test).await?;
-        let mut creations = Vec::new();
         let replicas = pools.iter().map(|choice| choice.resolve(&state)).collect::<Result<Vec<_>, _>>()?;
-        for ((disk, name), replicas) in disks.iter().zip(&names).zip(&replicas) {
-            let restore = VolumeRestore {
-                repository: repository.id,
-                backup,
-                disk: disk.name.clone(),
-                // At first the volume lacks every range in which the backup has data.
-                missing: disk.data.clone(),
-                restore_test,
-                failure: None,
-                is_halted: false,
-            };
-            let pools = replicas.pools.clone();
-            creations.push(BackupCommand::RestoreVolume { name: name.clone(), size: disk.size, pools, restore }.into());
-        }
+        let creations = volume_creations(repository, &open.contents, &names, &replicas, restore_test);
         self.dry_run_restore(&state, &creations, &definition, is_test).await?;
+
+        // The same machine continues the backups of its original. A copy or a test does not.
+        let is_same_machine = !is_test && !request.new_identity && state.level >= BACKUP_IDENTITIES_SINCE;
+        let origin = definition.identity.filter(|_| is_same_machine).map(|identity| RestoreOrigin {
+            identity,
+            repository: repository.id,
+            time: open.contents.info.time,
+        });
 
         // If a step fails, closing the journal deletes the volumes that were created.
         let mut journal = VmCreationJournal::new(&self.dir, self.cluster.ids.next_id(), &definition.vm.name);
@@ -89,8 +84,9 @@ impl BackupService {
             if !is_test {
                 self.provide_for(disks, &names, &replicas).await?;
             }
+            let state = self.cluster.applied();
             let (new, create) =
-                Box::pin(self.plan_restored_vm(&self.cluster.applied(), &definition, is_test, &mut warnings)).await?;
+                Box::pin(self.plan_restored_vm(&state, &definition, is_test, origin, &mut warnings)).await?;
             if request.new_identity {
                 let spec = definition.hardware.apply(new.spec.clone());
                 warnings.extend(Box::pin(self.renew_cloud_init(&spec, &original_macs)).await?);
@@ -118,7 +114,7 @@ impl BackupService {
         let with_volumes = self.cluster.dry_run(state, creations)?;
         // The VM is planned again once its volumes exist, and only those warnings are reported.
         let (planned, create) =
-            Box::pin(self.plan_restored_vm(&with_volumes, definition, is_test, &mut Vec::new())).await?;
+            Box::pin(self.plan_restored_vm(&with_volumes, definition, is_test, None, &mut Vec::new())).await?;
         self.cluster.dry_run(&with_volumes, [&create])?;
         self.vms
             .check_new_vm_startable(&planned)
@@ -127,7 +123,7 @@ impl BackupService {
     }
 
     /// Creates the volumes, and gives them their old serial numbers, by which the guest may name its disks.
-    async fn create_restored_volumes(
+    pub(super) async fn create_restored_volumes(
         &self,
         creations: Vec<Command>,
         definition: &Definition,
@@ -197,6 +193,7 @@ impl BackupService {
         state: &ClusterState,
         definition: &Definition,
         is_test: bool,
+        origin: Option<RestoreOrigin>,
         warnings: &mut Vec<String>,
     ) -> Result<(ValidatedNewVm, Command), ApiError> {
         let new = self.validate_restored_vm(state, definition, is_test, warnings).await?;
@@ -212,7 +209,8 @@ impl BackupService {
         let create = BackupCommand::RestoreVm {
             // Backup jobs that name the deleted original continue with this VM. A temporary VM must not take that
             // place.
-            original: if is_test { None } else { definition.original },
+            original: if is_test { None } else { definition.identity.map(|BackupIdentity(vm, _)| vm) },
+            origin,
             spec: Box::new(definition.hardware.apply(spec)),
             home: new.home,
             desired: new.desired,
@@ -221,7 +219,7 @@ impl BackupService {
     }
 
     /// Validates the bare VM, then adds its affinity rules and its protection. One that is refused becomes a warning.
-    async fn validate_restored_vm(
+    pub(super) async fn validate_restored_vm(
         &self,
         state: &ClusterState,
         definition: &Definition,
@@ -271,7 +269,7 @@ impl BackupService {
     }
 
     /// The pools of each disk: those that the user names, its earlier ones, or those with the most room.
-    async fn choose_pools(
+    pub(super) async fn choose_pools(
         &self,
         definition: &Definition,
         disks: &[DiskContents],
@@ -308,6 +306,32 @@ impl BackupService {
     }
 }
 
+/// The entries that create a volume for each disk of a backup. `names` and `pools` are in the order of the disks.
+pub(super) fn volume_creations(
+    state: &ClusterState,
+    repository: &BackupRepository,
+    BackupContents { info, disks, .. }: &BackupContents,
+    names: &[String],
+    pools: &[Vec<String>],
+    restore_test: Option<BackupTaskId>,
+) -> Result<Vec<Command>, ApiError> {
+    let mut creations = Vec::new();
+    for ((disk, name), pools) in disks.iter().zip(names).zip(pools) {
+        let restore = VolumeRestore {
+            repository: repository.id,
+            backup: info.id,
+            disk: disk.name.clone(),
+            // At first the volume lacks every range in which the backup has data.
+            missing: disk.data.clone(),
+            restore_test,
+            failure: None,
+        };
+        let pools = find_pool_ids(state, pools)?;
+        creations.push(BackupCommand::RestoreVolume { name: name.clone(), size: disk.size, pools, restore }.into());
+    }
+    Ok(creations)
+}
+
 /// The pools that each disk had when it was backed up. `None`: not all of them are ready in this cluster.
 fn earlier_pools(definition: &Definition, disks: &[DiskContents], pools: &[PoolView]) -> Option<Vec<PoolChoice>> {
     let is_ready = |place: &String| pools.iter().any(|pool| pool.place == *place && pool.state == PoolState::Ready);
@@ -340,25 +364,18 @@ fn volume_names(disks: &[DiskContents], old: &str, new: &str) -> Vec<String> {
 
 impl Definition {
     /// Changes it as requested. Returns the name of the volume for each disk.
-    fn adapt(
+    pub(super) fn adapt(
         &mut self,
         disks: &[DiskContents],
         request: &RestoreBackup,
         is_test: bool,
         warnings: &mut Vec<String>,
     ) -> Vec<String> {
+        let new = request.name.clone().unwrap_or_else(|| self.vm.name.clone());
+        let names = volume_names(disks, &self.vm.name, &new);
+        self.rename_volumes(&disks.iter().map(|disk| &disk.name).zip(&names).collect());
+
         let vm = &mut self.vm;
-        let new = request.name.clone().unwrap_or_else(|| vm.name.clone());
-        let names = volume_names(disks, &vm.name, &new);
-
-        let renamed: BTreeMap<&String, &String> = disks.iter().map(|disk| &disk.name).zip(&names).collect();
-        let rename = |name: &String| renamed.get(name).map(|new| (*new).clone());
-        // A definition cannot name volumes of this cluster.
-        vm.volumes = vm.volumes.iter().filter_map(rename).collect();
-        vm.firmware_vars = vm.firmware_vars.as_ref().and_then(rename);
-        vm.tpm_state = vm.tpm_state.as_ref().and_then(rename);
-        self.serials = self.serials.iter().filter_map(|(name, serial)| Some((rename(name)?, serial.clone()))).collect();
-
         if !vm.discs.is_empty() {
             warnings.push(format!(
                 "backups have no ISOs; the VM had {}",
@@ -387,10 +404,20 @@ impl Definition {
         }
         names
     }
+
+    /// Drops the volumes that have no new name, so that a definition cannot name volumes of this cluster.
+    pub(super) fn rename_volumes(&mut self, renamed: &BTreeMap<&String, &String>) {
+        let rename = |name: &String| renamed.get(name).map(|new| (*new).clone());
+        let vm = &mut self.vm;
+        vm.volumes = vm.volumes.iter().filter_map(rename).collect();
+        vm.firmware_vars = vm.firmware_vars.as_ref().and_then(rename);
+        vm.tpm_state = vm.tpm_state.as_ref().and_then(rename);
+        self.serials = self.serials.iter().filter_map(|(name, serial)| Some((rename(name)?, serial.clone()))).collect();
+    }
 }
 
 /// Refuses a backup that lacks one of the VM's disks, or part of a disk's data.
-fn check_intact(backup: u64, vm: &CreateVm, disks: &[DiskContents]) -> Result<(), ApiError> {
+pub(super) fn check_intact(backup: u64, vm: &CreateVm, disks: &[DiskContents]) -> Result<(), ApiError> {
     let mut volumes = vm.volumes.iter().chain(&vm.firmware_vars).chain(&vm.tpm_state);
     if let Some(lost) = volumes.find(|name| !disks.iter().any(|disk| disk.name == **name)) {
         let message = format!("backup {:.8} has lost disk {lost}", backup_id(backup));
@@ -414,12 +441,7 @@ fn check_names_and_macs_free(
     check_name("name", &vm.name).map_err(|refusal| refusal_error(&refusal))?;
     let taken = |what: String, hint: &str| ApiError::new(ErrorCode::AlreadyExists, what).hint(hint);
     if state.vm_named(&vm.name).is_some() {
-        // A user with limits would lose the backups with their VM.
-        let hint = if crate::visibility::everything() {
-            "delete it first (`pollux vm delete --volumes`), or restore a copy: --as NAME --new-identity"
-        } else {
-            "restore a copy: --as NAME --new-identity"
-        };
+        let hint = "restore over it with `pollux backup rollback`, or restore a copy: --as NAME --new-identity";
         return Err(taken(format!("VM {} exists already", vm.name), hint).vm(&vm.name));
     }
     if let Some(name) = volumes.iter().find(|name| state.volume_named(name).is_some()) {

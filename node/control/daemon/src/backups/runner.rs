@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    backup_task, maintenance, restore_test,
+    backup_task, maintenance, restore_test, rollback,
     task_error::{TaskError, unless_cancelled},
     workers::repository_by_id,
 };
@@ -25,6 +25,7 @@ use crate::{
 };
 
 /// Backups that one host makes at the same time. It also runs one restore test, and one other task.
+/// Rollbacks have as many slots of their own.
 const BACKUPS_MAX: usize = 2;
 /// The time between two looks at the queue: at least, and at most.
 const REVIEW_INTERVAL_MIN: Duration = Duration::from_millis(50);
@@ -36,6 +37,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 enum Slot {
     Backup,
     RestoreTest,
+    Rollback,
     Maintenance,
 }
 
@@ -43,7 +45,7 @@ impl Slot {
     /// The tasks of this kind that one host runs at the same time.
     fn capacity(self) -> usize {
         match self {
-            Self::Backup => BACKUPS_MAX,
+            Self::Backup | Self::Rollback => BACKUPS_MAX,
             Self::RestoreTest | Self::Maintenance => 1,
         }
     }
@@ -52,6 +54,7 @@ impl Slot {
         match task.work {
             BackupWork::Backup { .. } => Self::Backup,
             BackupWork::RestoreTest { .. } => Self::RestoreTest,
+            BackupWork::Rollback { .. } => Self::Rollback,
             BackupWork::Prune | BackupWork::PruneNow | BackupWork::Verify { .. } => Self::Maintenance,
         }
     }
@@ -226,6 +229,11 @@ async fn execute(
             restore_test::run(service, task, &repository, *backup, settings, cancel)
                 .await
                 .map(|()| BackupTaskResult::Passed)
+        }
+        BackupWork::Rollback { .. } => {
+            // Its swap has ended the task, so the log ignores this result.
+            Box::pin(rollback::run(service, task, &repository, cancel)).await?;
+            Ok(BackupTaskResult::Passed)
         }
         BackupWork::Prune | BackupWork::PruneNow => {
             unless_cancelled(cancel, async { Ok(maintenance::prune(service, task, &repository).await?) }).await

@@ -50,6 +50,7 @@ pub(super) fn backup(state: &ClusterState, repository: &BackupRepository, info: 
         repository: repository.name.clone(),
         vm,
         current_vm: super::backup_task::vm_with_identity(state, &vm_identity).map(|vm| vm.spec.name.clone()),
+        vm_identity,
         time,
         job,
         quiesced,
@@ -64,6 +65,7 @@ pub(super) fn task(state: &ClusterState, task: &BackupTask) -> BackupTaskView {
     let (kind, backup) = match task.work {
         BackupWork::Backup { .. } => (BackupTaskKind::Backup, task.report().map(|report| report.backup)),
         BackupWork::RestoreTest { backup, .. } => (BackupTaskKind::Prove, Some(backup)),
+        BackupWork::Rollback { backup, .. } => (BackupTaskKind::Rollback, Some(backup)),
         BackupWork::Prune | BackupWork::PruneNow => (BackupTaskKind::Prune, None),
         BackupWork::Verify { .. } => (BackupTaskKind::Verify, None),
     };

@@ -5,6 +5,7 @@ use std::{
     collections::HashMap,
     fs::{self, File},
     io,
+    os::unix::fs::OpenOptionsExt as _,
     path::PathBuf,
     sync::Arc,
     time::Duration,
@@ -230,7 +231,13 @@ impl UploadedImageStore {
             since: Instant::now(),
             _shares: [slot, space],
         };
-        let file = File::create_new(upload.file()).map_err(store_error)?;
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(upload.file())
+            .map_err(store_error)?;
         // The blocks are allocated now, so that the next upload's check sees them as used.
         fallocate(&file, FallocateFlags::empty(), 0, size_bytes).map_err(store_error)?;
 

@@ -174,6 +174,10 @@ rpcs! {
     HttpsCaCertificate as "WebAuthority" -> Result<Vec<u8>, RemoteError>, RPC_MS_MAX, Again, Local;
     /// Signs a node's HTTPS certificate.
     SignHttpsCertificate as "SignPort"(request: pollux_auth::HttpsSigningRequest) -> Result<Vec<u8>, RemoteError>, RPC_MS_MAX, Again, Local;
+    /// The names and addresses in the node's HTTPS certificate.
+    HttpsNames -> Vec<String>, RPC_MS_MAX, Again, Local;
+    /// Creates a certificate of the HTTPS CA that is limited to these names and addresses.
+    ConstrainedCaCertificate(names: Vec<String>) -> Result<Vec<u8>, RemoteError>, RPC_MS_MAX, Again, Local;
     /// The address of the HTTPS API, or why it is closed.
     HttpsAddress as "Port" -> Result<std::net::SocketAddr, RemoteError>, RPC_MS_MAX, Again, Local;
     /// The latest usage of the host and its guests.
@@ -218,6 +222,8 @@ rpcs! {
     CheckRepository(id: RepositoryId, index: u64) -> Result<(), ApiError>, REPOSITORY_MS_MAX, Again, Local;
     /// The same, and finds the hazards of its location there.
     InspectRepository(id: RepositoryId, index: u64) -> Result<Vec<pollux_backup::LocationHazard>, ApiError>, REPOSITORY_MS_MAX, Again, Local;
+    /// Finds the hazards of a location that need not have a repository yet.
+    LocationHazards(location: String) -> Vec<pollux_backup::LocationHazard>, REPOSITORY_MS_MAX, Again, Recent;
     /// The progress of a backup task that the node runs.
     BackupProgress(task: BackupTaskId) -> Option<pollux_api::BackupTaskProgress>, RPC_MS_MAX, Again, Local;
     /// Asks the guest agent of a restore test.

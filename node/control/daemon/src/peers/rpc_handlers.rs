@@ -218,6 +218,9 @@ async fn dispatch(daemon: &Daemon, rpc: RpcRequest) -> Result<Bytes, RemoteError
         RpcRequest::InspectRepository(id, index) => {
             json::<ask::InspectRepository>(&Box::pin(backups::inspect_repository(&daemon.backups, id, index)).await)
         }
+        RpcRequest::LocationHazards(location) => {
+            json::<ask::LocationHazards>(&Box::pin(backups::local_hazards(&daemon.backups, &location)).await)
+        }
         RpcRequest::BackupProgress(task) => json::<ask::BackupProgress>(&daemon.backups.node_backups.progress(task)),
         RpcRequest::ProbeGuest(vm, probe) => {
             json::<ask::ProbeGuest>(&backups::probe_local_guest(&daemon.backups, vm, &probe).await)
@@ -229,6 +232,12 @@ async fn dispatch(daemon: &Daemon, rpc: RpcRequest) -> Result<Bytes, RemoteError
         }
         RpcRequest::SignHttpsCertificate(request) => {
             json::<ask::SignHttpsCertificate>(&for_peer(https_ca::sign_local(&daemon.ca_key, &request)))
+        }
+        RpcRequest::HttpsNames => {
+            json::<ask::HttpsNames>(&crate::access::https::subject_names(&daemon.access.cluster).await)
+        }
+        RpcRequest::ConstrainedCaCertificate(names) => {
+            json::<ask::ConstrainedCaCertificate>(&for_peer(https_ca::constrain_local(&daemon.ca_key, names)))
         }
         RpcRequest::HttpsAddress => json::<ask::HttpsAddress>(&daemon.access.https_address.lock()),
         RpcRequest::Usage => json::<ask::Usage>(&daemon.monitoring.usage_history.lock().latest()),

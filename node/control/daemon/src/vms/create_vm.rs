@@ -209,10 +209,14 @@ impl VmService {
                 match spec.uuid {
                     None => Command::CreateVm { spec, home, desired },
                     // Only this command keeps the UUID of an imported VM.
-                    Some(_) => {
-                        pollux_state::BackupCommand::RestoreVm { spec: spec.into(), home, desired, original: None }
-                            .into()
+                    Some(_) => pollux_state::BackupCommand::RestoreVm {
+                        spec: spec.into(),
+                        home,
+                        desired,
+                        original: None,
+                        origin: None,
                     }
+                    .into(),
                 }
             })
             .await?;

@@ -23,7 +23,13 @@ impl VmService {
 
         let is_complete = request.spec.is_some();
         let settings = match (request.spec, request.set) {
-            (Some(spec), None) => changed_settings(&before.spec, spec)?,
+            (Some(spec), None) => {
+                let site = spec.managed_by.clone();
+                let changes = changed_settings(&before.spec, spec)?;
+                // A definition names the VM's site, so its new tags do not take the VM out of that.
+                let managed_by = if changes.tags.is_some() { Some(site) } else { changes.managed_by.clone() };
+                SetVm { managed_by, ..changes }
+            }
             (None, Some(settings)) => settings,
             _ => return Err(ApiError::invalid("give either `spec` or `set`").vm(name)),
         };

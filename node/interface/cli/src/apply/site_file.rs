@@ -66,8 +66,7 @@ struct VolumeEntry {
 struct JobEntry {
     /// Omitted: all VMs but those in `except`.
     vms: Option<Vec<String>>,
-    #[serde(default)]
-    except: Vec<String>,
+    except: Option<Vec<String>>,
     schedule: String,
     repository: Option<String>,
     zone: Option<String>,
@@ -80,7 +79,9 @@ struct JobEntry {
 }
 
 impl JobEntry {
-    fn into_settings(self) -> Result<SetBackupJob, CliError> {
+    /// An existing job keeps the settings that are `None`. Only without `merge` do any return to their defaults: those
+    /// by which it then makes more backups.
+    fn into_settings(self, merge: bool) -> Result<SetBackupJob, CliError> {
         let Self {
             vms,
             except,
@@ -94,13 +95,18 @@ impl JobEntry {
             paused,
             protect_backups,
         } = self;
-        if vms.is_some() && !except.is_empty() {
+        if vms.is_some() && except.as_ref().is_some_and(|names| !names.is_empty()) {
             return Err(CliError::usage("it has both `vms` and `except`; give one of them"));
         }
         let timeout = prove_timeout.as_deref().map(humantime::parse_duration).transpose();
         let timeout = timeout.map_err(|error| CliError::invalid(error).context("prove-timeout"))?;
+        let vms = match (vms, except) {
+            (Some(names), _) => Some(BackupJobVms { all: false, names }),
+            (None, None) if merge => None,
+            (None, except) => Some(BackupJobVms { all: true, names: except.unwrap_or_default() }),
+        };
         Ok(SetBackupJob {
-            vms: Some(BackupJobVms { all: vms.is_none(), names: vms.unwrap_or(except) }),
+            vms,
             schedule: Some(schedule),
             repository,
             zone,
@@ -108,7 +114,7 @@ impl JobEntry {
             prove,
             check,
             prove_timeout_ms: timeout.map(whole_ms),
-            paused,
+            paused: if merge { paused } else { paused.or(Some(false)) },
             protect_backups,
             ..SetBackupJob::default()
         })
@@ -176,7 +182,7 @@ struct Loader {
     merge: bool,
 }
 
-/// Reads files and directories as one site. With `merge`, existing VMs keep the settings that the files omit.
+/// Reads files and directories as one site. With `merge`, existing objects keep all settings that the files omit.
 pub(super) fn load(paths: &[PathBuf], merge: bool) -> Result<Site, CliError> {
     let mut loader = Loader { merge, ..Loader::default() };
     for path in paths {
@@ -276,7 +282,7 @@ impl Loader {
             insert(&mut self.site.volumes, "volume", name, VolumeResource { size_bytes: size.bytes, pools })?;
         }
         for (name, job) in file.backup_job {
-            let job = job.into_settings().map_err(|error| error.context(format!("backup job {name}")))?;
+            let job = job.into_settings(self.merge).map_err(|error| error.context(format!("backup job {name}")))?;
             insert(&mut self.site.backup_jobs, "backup job", name, job)?;
         }
 

@@ -1,10 +1,12 @@
 //! Finds the backup that a user means.
 
+use std::collections::BTreeMap;
+
 use clap::Args;
-use pollux_api::{ApiError, BackupView, ErrorCode, RepositoryLossView};
+use pollux_api::{ApiError, BackupView, ErrorCode, MissingBackupView, RepositoryLossView};
 use pollux_http::client::ApiClient;
 
-use super::{describe, describe_missing, short, times::point_in_time};
+use super::{describe, describe_missing, printable, short, times::point_in_time};
 use crate::{
     dry_run::is_unsupported,
     exit::CliError,
@@ -17,9 +19,9 @@ const CLOCK_SKEW_MS_MAX: u64 = 5 * 60_000;
 /// A backup: by default the VM's newest.
 #[derive(Debug, Args)]
 pub(crate) struct BackupChoice {
-    /// The name that the VM had at the time of the backup.
+    /// The VM's name, or the last one that it had.
     #[arg(value_name = "VM")]
-    vm: String,
+    pub(super) vm: String,
     /// The repository; by default any.
     #[arg(long, value_name = "REPOSITORY")]
     from: Option<String>,
@@ -96,10 +98,12 @@ impl BackupChoice {
     /// The backup with the ID, or else the newest. It is an error if that may not be the one that the user expects.
     pub(super) async fn find(&self, client: &ApiClient) -> Result<BackupView, CliError> {
         let mut matching = self.matching(client).await?;
-        let newest = matching.pop();
         if self.id.is_some() {
-            return newest.ok_or_else(|| self.not_found());
+            return matching.pop().ok_or_else(|| self.not_found());
         }
+        let exists = pollux_provision::found(client.vm(&self.vm).await)?.is_some();
+        let mut matching = of_one_vm(&self.vm, exists, matching)?;
+        let newest = matching.pop();
 
         for (repository, loss) in losses(client, self.from.clone()).await? {
             if let Some(what) = self.newer_loss(&repository, &loss, newest.as_ref()) {
@@ -124,7 +128,11 @@ impl BackupChoice {
     fn newer_loss(&self, repository: &str, loss: &RepositoryLossView, newest: Option<&BackupView>) -> Option<String> {
         let is_better =
             |time: u64| self.at.is_none_or(|at| time <= at) && newest.is_none_or(|newest| newest.time < time);
-        if let Some(lost) = loss.missing.iter().rfind(|backup| backup.vm == self.vm && is_better(backup.time)) {
+        let is_of_vm = |lost: &MissingBackupView| match newest {
+            Some(newest) if !lost.vm_identity.is_empty() => lost.vm_identity == newest.vm_identity,
+            Some(_) | None => lost.vm == self.vm,
+        };
+        if let Some(lost) = loss.missing.iter().rfind(|lost| is_of_vm(lost) && is_better(lost.time)) {
             return Some(format!("repository {repository} has lost the {}", describe_missing(lost)));
         }
 
@@ -167,6 +175,33 @@ impl BackupChoice {
         let id = self.id.as_ref().map(|id| format!(" {id}")).unwrap_or_default();
         let time = self.at.map(|at| format!(" from {} or earlier", format_time(at))).unwrap_or_default();
         let error = ApiError::new(ErrorCode::BackupNotFound, format!("there is no backup{id} of VM {}{time}", self.vm));
-        error.vm(&self.vm).hint("a backup has the name that its VM had at the time; see `pollux backup list`").into()
+        error.vm(&self.vm).hint("see `pollux backup list`").into()
     }
+}
+
+/// The backups of the VM that `name` stands for, out of those of all VMs that had it; oldest first. If a VM of that name
+/// `exists`, it is meant. Otherwise only one may have had it, and must not have been renamed since.
+fn of_one_vm(name: &str, exists: bool, mut backups: Vec<BackupView>) -> Result<Vec<BackupView>, ApiError> {
+    let is_own = |backup: &BackupView| backup.current_vm.as_deref() == Some(name);
+    if backups.iter().any(is_own) {
+        backups.retain(is_own);
+        return Ok(backups);
+    }
+
+    let newest_of_each: BTreeMap<_, _> = backups.iter().map(|backup| (&backup.vm_identity, backup)).collect();
+    let candidates: Vec<&BackupView> = newest_of_each.into_values().collect();
+    let doubt = match candidates[..] {
+        [] => return Ok(backups),
+        _ if exists => format!("VM {name} has no such backup, but another VM that had its name does"),
+        [only] if only.vm == name && only.current_vm.is_none() => return Ok(backups),
+        [only] => {
+            let other = printable(only.current_vm.as_ref().unwrap_or(&only.vm));
+            format!("the VM that was called {name} also has the name {other}")
+        }
+        _ => format!("{} VMs were called {name}", candidates.len()),
+    };
+
+    let newest = candidates.iter().max_by_key(|backup| backup.time).map(|backup| describe(backup)).unwrap_or_default();
+    let hint = format!("choose with --id; the newest is the {newest}, and `pollux backup list {name}` has all");
+    Err(ApiError::new(ErrorCode::FailedPrecondition, doubt).vm(name).hint(hint))
 }

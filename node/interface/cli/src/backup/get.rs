@@ -5,7 +5,9 @@
 
 use std::{
     ffi::OsString,
+    fs::{self, Permissions},
     io,
+    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     process::Stdio,
 };
@@ -67,7 +69,7 @@ pub(super) async fn run(context: &CliContext, verb: GetArgs) -> Result<(), CliEr
     let targets = targets(&verb)?;
     let staging = staging_dir(&targets[0])?;
 
-    let sockets = tempfile::tempdir().map_err(|error| CliError::cannot("create a directory", error))?;
+    let sockets = private_directory().tempdir().map_err(|error| CliError::cannot("create a directory", error))?;
     let mut bridges = JoinSet::new();
     let mut addresses = Vec::new();
     for (number, disk) in disks.into_iter().enumerate() {
@@ -95,13 +97,31 @@ pub(super) async fn run(context: &CliContext, verb: GetArgs) -> Result<(), CliEr
     unless_interrupted(copy, || CliError::new(CliExit::Interrupted, "nothing was copied")).await?;
 
     for target in &targets {
-        std::fs::rename(staged(target), target)
+        make_private(&staged(target))
+            .and_then(|()| fs::rename(staged(target), target))
             .map_err(|error| CliError::cannot(format!("create {}", target.display()), error))?;
     }
     show(context.format, &CopiedFromBackup { backup, files: targets }, |copied| {
         let source = describe(&copied.backup);
         copied.files.iter().map(|file| format!("{} is copied from the {source}\n", file.display())).collect()
     })
+}
+
+/// A temporary directory that other users cannot enter.
+fn private_directory() -> tempfile::Builder<'static, 'static> {
+    let mut builder = tempfile::Builder::new();
+    builder.prefix(".pollux-").permissions(Permissions::from_mode(0o700));
+    builder
+}
+
+/// Leaves access to a copy to its owner alone. That hides the content of a directory too, which keeps the guest's modes.
+fn make_private(path: &Path) -> io::Result<()> {
+    let metadata = path.symlink_metadata()?;
+    // The guest has chosen a link's target, which would be a file of this machine.
+    if metadata.is_symlink() {
+        return Ok(());
+    }
+    fs::set_permissions(path, Permissions::from_mode(metadata.permissions().mode() & 0o700))
 }
 
 /// A temporary directory beside `target`. The tool writes there, so that a copy that fails leaves nothing behind.
@@ -111,7 +131,7 @@ fn staging_dir(target: &Path) -> Result<tempfile::TempDir, CliError> {
         _ => Path::new("."),
     };
     let absolute = std::path::absolute(parent).unwrap_or_else(|_| parent.into());
-    let staging = tempfile::Builder::new().prefix(".pollux-").tempdir_in(absolute);
+    let staging = private_directory().tempdir_in(absolute);
     staging.map_err(|error| CliError::usage(format!("cannot write to {}: {error}", parent.display())))
 }
 

@@ -90,7 +90,7 @@ pub(crate) struct JobArgs {
     /// The time after which an unfinished backup is reported; by default 6h.
     #[arg(long, value_name = "TIME", value_parser = duration_ms)]
     overdue_after: Option<u64>,
-    /// Let only admins without limits delete its backups.
+    /// Let only admins without limits delete its backups; by default yes.
     #[arg(
         long,
         value_name = "YES|NO",
@@ -177,7 +177,7 @@ fn job_table(all: &[BackupJobView]) -> String {
             vms,
             job.repository.clone(),
             pollux_display::backup::job_schedule(job),
-            if job.protect_backups { format!("{} (protected)", job.keep) } else { job.keep.clone() },
+            if job.protect_backups { job.keep.clone() } else { format!("{} (unprotected)", job.keep) },
             next,
             last,
             state,

@@ -4,6 +4,7 @@ mod choice;
 pub(crate) mod get;
 mod job;
 mod restore;
+mod rollback;
 pub(crate) mod tasks;
 pub(crate) mod times;
 
@@ -27,6 +28,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   pollux backup job create nightly --vms all --at 02:00 --keep 7d,4w --prove
   pollux backup list web
   pollux backup restore web --at 2026-12-20 --as web2 --new-identity --start
+  pollux backup rollback web --at 2026-12-20 --start
   pollux backup get web /etc/fstab --to .
 
 A backup has a VM's definition, all of its disks from one moment, its firmware variables and its TPM, but no memory \
@@ -56,7 +58,7 @@ pub(crate) enum BackupSubcommand {
     },
     /// List backups, oldest first.
     List {
-        /// Only those of the VM that had this name.
+        /// Only those of the VMs that have or had this name.
         #[arg(value_name = "VM")]
         vm: Option<String>,
         /// Only those in this repository.
@@ -68,6 +70,9 @@ pub(crate) enum BackupSubcommand {
     /// Create a VM from a backup.
     #[command(after_help = restore::EXAMPLES)]
     Restore(restore::RestoreArgs),
+    /// Restore a backup over its stopped VM, which changes only after all data has arrived.
+    #[command(after_help = rollback::EXAMPLES)]
+    Rollback(rollback::RollbackArgs),
     /// Copy files or a whole disk out of a backup.
     #[command(after_help = get::EXAMPLES)]
     Get(get::GetArgs),
@@ -136,6 +141,7 @@ pub(crate) async fn run(context: &CliContext, verb: BackupSubcommand) -> Result<
             show(format, &client.backup(&backup.repository, &backup.id).await?, detail_text)
         }
         BackupSubcommand::Restore(verb) => Box::pin(restore::run(context, verb)).await,
+        BackupSubcommand::Rollback(verb) => Box::pin(rollback::run(context, verb)).await,
         BackupSubcommand::Get(verb) => Box::pin(get::run(context, verb)).await,
         BackupSubcommand::Prove { choice, proof, wait } => {
             let backup = choice.find(client).await?;
@@ -198,6 +204,16 @@ fn printable(text: &str) -> String {
     text.replace(|letter: char| letter.is_control() && letter != '\n', "?")
 }
 
+/// The VM's name in the backup, and what has become of that VM.
+fn vm_label(backup: &BackupView) -> String {
+    let name = printable(&backup.vm);
+    match &backup.current_vm {
+        Some(current) if *current == backup.vm => name,
+        Some(current) => format!("{name} (now {current})"),
+        None => format!("{name} (gone)"),
+    }
+}
+
 fn notes(backup: &BackupView) -> String {
     let notes = [(backup.damaged, "DAMAGED"), (backup.quiesced, "quiesced"), (backup.proven, "proven")];
     notes.iter().filter(|(applies, _)| *applies).map(|(_, note)| *note).collect::<Vec<_>>().join(", ")
@@ -210,7 +226,7 @@ fn backup_table(all: &[BackupView]) -> String {
         let job = printable(backup.job.as_deref().unwrap_or("-"));
         [
             id,
-            printable(&backup.vm),
+            vm_label(backup),
             format_time(backup.time),
             age(now, backup.time),
             backup.repository.clone(),

@@ -16,12 +16,12 @@ use crate::{
 };
 
 pub(super) const EXAMPLES: &str = "Examples:
-  pollux vm delete web --volumes && pollux backup restore web --start
+  pollux backup restore web --start         # a deleted VM
   pollux backup restore web --at 2026-12-20 --as web2 --new-identity
 
 With --start the guest boots at once, and gets the data that it reads first. Its writes are kept through any failure. \
 If the repository is lost meanwhile, it pauses until that is back. Lockstep, snapshots and backups begin when the data \
-is complete.";
+is complete. To restore over a VM that exists, use `pollux backup rollback`.";
 
 /// Arguments of `backup restore`.
 #[derive(Debug, Args)]
@@ -54,6 +54,8 @@ pub(super) async fn run(context: &CliContext, verb: RestoreArgs) -> Result<(), C
     let client = &context.client;
     let RestoreArgs { choice, name, new_identity, start, node, pools, no_wait } = verb;
     let backup = choice.find(client).await?;
+    // The backup may be from before a rename.
+    let name = name.or(Some(choice.vm).filter(|given| *given != backup.vm));
     let request = RestoreBackup { name, node, pools, start, new_identity };
     let restored = client.restore_backup(&backup.repository, &backup.id, &request).await?;
     for warning in &restored.warnings {

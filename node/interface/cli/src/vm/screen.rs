@@ -2,11 +2,17 @@
 
 mod listener;
 
-use std::{io, path::PathBuf, time::Duration};
+use std::{
+    fs::File,
+    io::{self, Write as _},
+    os::unix::fs::OpenOptionsExt as _,
+    path::PathBuf,
+    time::Duration,
+};
 
 use clap::Args;
 use pollux_api::{ApiError, Desired, ErrorCode, VmOwnershipPhaseView};
-use pollux_vnc::{HeadlessViewer, KeyChord, VncPassword};
+use pollux_vnc::{HeadlessViewer, KeyChord};
 
 use crate::{
     CliContext,
@@ -45,10 +51,10 @@ pub(crate) struct ScreenArgs {
     /// Time between two keys. A guest that reads them more slowly loses some, without any error.
     #[arg(long, value_name = "TIME", default_value = "60ms", value_parser = humantime::parse_duration)]
     key_delay: Duration,
-    /// Ask viewers for a random password, which is printed. macOS Screen Sharing needs one.
+    /// Ask for a random password, which is printed, even if this command starts the viewer. Other viewers always need it.
     #[arg(long, conflicts_with_all = ["picture", "text", "keys"])]
     password: bool,
-    /// Wait for viewers on this port of 127.0.0.1. Without --password, every user of this machine can connect.
+    /// Wait for viewers on this port of 127.0.0.1. They need the password that is printed.
     #[arg(long, value_name = "PORT", conflicts_with_all = ["picture", "text", "keys"])]
     port: Option<u16>,
 }
@@ -61,7 +67,7 @@ pub(super) async fn run(context: &CliContext, verb: ScreenArgs) -> Result<(), Cl
     if picture.is_none() && text.is_none() && keys.is_empty() {
         // Each viewer gets a connection of its own.
         drop(stream);
-        return listener::serve(client, &name, port, password.then(VncPassword::random)).await.map_err(|error| {
+        return listener::serve(client, &name, port, password).await.map_err(|error| {
             CliError::new(CliExit::Failed, format!("cannot offer the screen of VM {name} to a viewer: {error}"))
         });
     }
@@ -92,7 +98,9 @@ pub(super) async fn run(context: &CliContext, verb: ScreenArgs) -> Result<(), Cl
     if let Some(path) = picture
         && let Some(png) = png
     {
-        std::fs::write(&path, png)
+        // The screen may show secrets.
+        let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&path);
+        file.and_then(|mut file| file.write_all(&png))
             .map_err(|error| CliError::new(CliExit::Failed, format!("cannot write {}: {error}", path.display())))?;
         note(&format!("the screen of VM {name} is in {}", path.display()));
     }

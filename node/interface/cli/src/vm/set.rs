@@ -81,6 +81,9 @@ struct VmSettingChangeArgs {
     /// Remove a tag; repeatable, or separated by commas.
     #[arg(long, value_name = "TAG", value_delimiter = ',')]
     remove_tag: Vec<String>,
+    /// Hand it over to this site of `pollux apply`, with its volumes; '': to none, so that no site prunes it.
+    #[arg(long, value_name = "SITE")]
+    managed_by: Option<String>,
     /// Only boot signed loaders. Changing this gives the VM new UEFI variables, without the old boot entries.
     #[arg(long, value_name = "yes|no", value_parser = yes_or_no)]
     secure_boot: Option<bool>,
@@ -198,6 +201,7 @@ fn request(changes: VmSettingChangeArgs) -> Result<SetVm, CliError> {
         autostart: changes.autostart,
         add_tags: changes.add_tag,
         remove_tags: changes.remove_tag,
+        managed_by: changes.managed_by,
         ..shared
     })
 }

@@ -85,7 +85,7 @@ pub(crate) enum VolumeSubcommand {
         name: String,
         /// Serial number in the guest, as in /dev/disk/by-id/virtio-SERIAL: 1 to 20 letters, digits, `-`, `_` and `.`.
         /// No VM may be running with the volume.
-        #[arg(long, value_name = "SERIAL", required_unless_present_any = ["replicas", "tags"])]
+        #[arg(long, value_name = "SERIAL", required_unless_present_any = ["replicas", "tags", "managed_by"])]
         serial: Option<String>,
         /// Number of replicas, 1 to 3. The cluster chooses pools for new ones; `volume replica remove` deletes one.
         #[arg(long, value_name = "N")]
@@ -93,6 +93,9 @@ pub(crate) enum VolumeSubcommand {
         /// Replace its tags; `--tags ""` removes them. An attached volume also has the tags of its VM.
         #[arg(long, value_name = "TAG,...", value_delimiter = ',')]
         tags: Option<Vec<String>>,
+        /// Hand it over to this site of `pollux apply`; '': to none, so that no site prunes it.
+        #[arg(long, value_name = "SITE")]
+        managed_by: Option<String>,
     },
     /// Enlarge a volume. Its VM may be running.
     #[command(after_help = GROW_HELP)]
@@ -224,10 +227,10 @@ pub(crate) async fn run(context: &CliContext, verb: VolumeSubcommand) -> Result<
             let volume = suggest::or_similar_volume(client, &name, renamed).await?;
             show(context.format, &volume, |volume| format!("volume {name} is renamed to {}\n", volume.name))
         }
-        VolumeSubcommand::Set { name, serial, replicas, tags } => {
+        VolumeSubcommand::Set { name, serial, replicas, tags, managed_by } => {
             // `--tags ""` arrives as one empty tag.
             let tags = tags.map(|tags| tags.into_iter().filter(|tag| !tag.is_empty()).collect());
-            set(context, &name, &SetVolume { serial, replicas, tags, managed_by: None }).await
+            set(context, &name, &SetVolume { serial, replicas, tags, managed_by }).await
         }
         VolumeSubcommand::Delete { name, now, yes } => delete(context, &name, now, yes).await,
         VolumeSubcommand::Undelete(verb) => undelete::volume(context, verb).await,

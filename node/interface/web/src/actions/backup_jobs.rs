@@ -48,7 +48,7 @@ fn with_settings(action: WebUiAction, repositories: FormInputKind, job: Option<&
     let except = FormField::new("Except, with all", "except", " --except ", FormInputKind::Words(except));
     let proof = job.and_then(|job| job.prove.as_ref());
     let check = proof.and_then(|proof| proof.check.clone()).unwrap_or_default();
-    let is_protected = job.is_some_and(|job| job.protect_backups);
+    let is_protected = job.is_none_or(|job| job.protect_backups);
     action
         .for_admins()
         .flow("saveJob")

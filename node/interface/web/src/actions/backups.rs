@@ -31,9 +31,11 @@ pub(crate) fn back_up(overview: &ClusterOverview, VmView { name, .. }: &VmView) 
 
 /// The actions on one backup.
 pub(crate) fn for_backup(ctx: PageRenderContext<'_>, backup: &BackupView) -> Vec<WebUiAction> {
-    // A limited user loses sight of a VM's backups by deleting it, and cannot undelete it.
-    let in_place = (!ctx.user.is_limited()).then(|| restore(&ctx, backup));
-    in_place.into_iter().chain([restore_copy(&ctx, backup), test(backup), delete(backup)]).collect()
+    let in_place = match ctx.vm(name_today(backup)) {
+        Some(vm) => roll_back(&ctx, vm, backup),
+        None => restore(&ctx, backup),
+    };
+    vec![in_place, restore_copy(&ctx, backup), test(backup), delete(backup)]
 }
 
 /// The name of a backup's VM, or the one in the backup if that VM is gone.
@@ -64,33 +66,34 @@ fn with_restore_fields(overview: &ClusterOverview, action: WebUiAction) -> WebUi
     )
 }
 
-/// The backup's VM, or else one of its name, makes way first.
 fn restore(overview: &ClusterOverview, backup: &BackupView) -> WebUiAction {
-    let name = name_today(backup);
     let request = format!("POST {}/restore", path(backup));
-    let Some(vm) = overview.vm(name) else {
-        let action = WebUiAction::new("Restore", title("Restore", backup), request, command("restore", backup));
-        return with_restore_fields(overview, action.flow("restore"));
-    };
+    let action = WebUiAction::new("Restore", title("Restore", backup), request, command("restore", backup));
+    with_restore_fields(overview, action.flow("restore"))
+}
 
-    let mut command = format!("vm delete {name} --volumes && pollux {}", command("restore", backup));
-    let mut body = json!({ "replaces": { "name": name, "volumes": pollux_display::vm::volumes(vm) } });
-    if name != backup.vm {
-        command.push_str(&format!(" --as {name}"));
-        body["name"] = json!(name);
-    }
-    let has_snapshots = overview.snapshots.iter().any(|snapshot| snapshot.vm.as_deref() == Some(name));
+/// Restores over the backup's VM, or else over another that has its name.
+fn roll_back(overview: &ClusterOverview, vm: &VmView, backup: &BackupView) -> WebUiAction {
+    let name = &vm.name;
+    let has_snapshots = overview.snapshots.iter().any(|snapshot| snapshot.vm.as_ref() == Some(name));
     let precondition = match (is_at_rest(vm), has_snapshots) {
         (true, false) => "",
         (true, true) => " Delete its snapshots first.",
         (false, false) => " Stop it first.",
         (false, true) => " Stop it and delete its snapshots first.",
     };
+    let origin = if backup.current_vm.is_some() { "" } else { "This backup is of another VM that had the same name. " };
+    let about = format!(
+        "{origin}Once all data is restored, it replaces the disks of VM {name}, which go to the recycle bin.{precondition}"
+    );
+
+    let request = format!("POST {}/rollback", path(backup));
+    let command = format!("backup rollback {name} --from {} --id {}", backup.repository, backup.id);
     let action = WebUiAction::new("Restore", title("Restore", backup), request, command)
-        .about(format!("The present VM {name} and its disks are deleted. They stay in the recycle bin for a day, unless the restore needs their space.{precondition}"))
-        .body(body)
-        .flow("restore");
-    with_restore_fields(overview, action).destructive(name)
+        .about(about)
+        .route("POST /v1/repositories/{name}/backups/{id}/rollback")
+        .body(json!({ "vm": name }));
+    with_pools(action, overview, "as before", &[]).destructive(name)
 }
 
 fn restore_copy(overview: &ClusterOverview, backup: &BackupView) -> WebUiAction {

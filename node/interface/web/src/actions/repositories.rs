@@ -79,6 +79,12 @@ fn with_s3_settings(action: WebUiAction, lock_ms: Option<u64>) -> WebUiAction {
     action
         .for_admins()
         .flow("saveRepository")
+        .field(
+            "Accept a directory in memory, or on a pool's file system",
+            "allow_unsafe_storage",
+            " --allow-unsafe-storage",
+            FormInputKind::Check,
+        )
         .field("S3: access key ID", "access_key", " --credentials credentials.txt", OPTIONAL_SECRET)
         .field("S3: secret access key", "secret_key", "", OPTIONAL_SECRET)
         .field("S3: region", "region", " --region ", FormInputKind::Text { required: false })

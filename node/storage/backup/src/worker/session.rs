@@ -1,6 +1,11 @@
 //! Executes the daemon's requests on one repository.
 
-use std::{ops::Range, path::PathBuf, sync::OnceLock, time::Duration};
+use std::{
+    ops::Range,
+    path::{Path, PathBuf},
+    sync::OnceLock,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use jiff::Timestamp;
@@ -8,7 +13,7 @@ use parking_lot::RwLock;
 use pollux_mirror::VolumeChunkSet;
 use pollux_repository::{
     Backup, BackupId, BackupMetadata, BackupWriter, DELETION_DELAY, DiskWriter, PruneReport, RecoveryKey, Repository,
-    RepositoryError, RepositoryLocation, RetentionPolicy, S3Options, StoreError, StoreOptions, longest_file_wait,
+    RepositoryError, RetentionPolicy, S3Options, StoreError, StoreOptions, longest_file_wait,
 };
 use pollux_state::UnixMs;
 use pollux_wire::rpc_error_codes::error_chain;
@@ -33,7 +38,6 @@ const NEEDED_RUNS_MAX: usize = 65_536;
 #[derive(Default)]
 pub(super) struct Session {
     timeout: OnceLock<Duration>,
-    location: OnceLock<RepositoryLocation>,
     verifier: OnceLock<Verifier>,
     writer: RwLock<Option<BackupWriter>>,
     backup: OnceLock<OpenBackup>,
@@ -60,7 +64,7 @@ impl Session {
                 }
                 reply(())
             }
-            Request::List { vm } => reply(self.list(vm.as_deref())?),
+            Request::List => reply(self.list()?),
             Request::Begin { vm_identity, last, disks } => {
                 reply(self.begin(self.verifier()?, &vm_identity, last, &disks)?)
             }
@@ -77,7 +81,7 @@ impl Session {
             Request::MarkProven(id) => reply(self.repository()?.mark_proven(BackupId(id))?),
             Request::Prune { now } => reply(self.prune(now)?),
             Request::CheckRecoveryKey => reply(self.verifier()?.check_recovery_key()?),
-            Request::LocationHazards { pools } => reply(self.location_hazards(pools)?),
+            Request::LocationHazards { directory, pools } => reply(find_hazards(&directory, pools)?),
             Request::Verify { percent } => reply(self.verifier()?.verify(percent)?),
             Request::OpenBackup(id) => reply(self.open_backup(id)?),
             Request::Read { disk, range } => {
@@ -96,10 +100,9 @@ impl Session {
         Ok(&self.verifier()?.repository)
     }
 
-    fn list(&self, vm: Option<&str>) -> Result<BackupList, WorkerError> {
+    fn list(&self) -> Result<BackupList, WorkerError> {
         let catalog = self.repository()?.catalog()?;
-        let backups = catalog.backups.iter().filter(|backup| vm.is_none_or(|vm| vm == backup.metadata.vm));
-        Ok(BackupList { backups: backups.map(info).collect(), damaged_files: catalog.damaged_files })
+        Ok(BackupList { backups: catalog.backups.iter().map(info).collect(), damaged_files: catalog.damaged_files })
     }
 
     fn expired(
@@ -179,7 +182,6 @@ impl Session {
         // The repository also works without a cache.
         let cache = cache.filter(|cache| std::fs::create_dir_all(cache).is_ok());
         let options = StoreOptions { location: location.parse().map_err(invalid)?, s3, cache };
-        self.location.get_or_init(|| options.location.clone());
 
         let mut is_config_rewritten = false;
         let (repository, recovery_key) = match with {
@@ -204,13 +206,6 @@ impl Session {
         let keys = RepositoryKeys { recovery: recovery_key.expose().into(), master: repository.key().clone() };
         self.verifier.get_or_init(|| Verifier { repository, recovery_key, repairs, is_config_rewritten });
         Ok(keys)
-    }
-
-    fn location_hazards(&self, pools: Vec<(String, PathBuf)>) -> Result<Vec<LocationHazard>, WorkerError> {
-        let Some(RepositoryLocation::Directory(directory)) = self.location.get() else { return Ok(Vec::new()) };
-        location_hazards::find(directory, pools).map_err(|error| {
-            WorkerError::new(WorkerErrorKind::Unavailable, format!("cannot examine {}: {error}", directory.display()))
-        })
     }
 
     fn begin(
@@ -268,6 +263,12 @@ impl Session {
         let backup = writer.commit(metadata, files.definition.as_bytes())?;
         Ok(info(&backup))
     }
+}
+
+fn find_hazards(directory: &Path, pools: Vec<(String, PathBuf)>) -> Result<Vec<LocationHazard>, WorkerError> {
+    location_hazards::find(directory, pools).map_err(|error| {
+        WorkerError::new(WorkerErrorKind::Unavailable, format!("cannot examine {}: {error}", directory.display()))
+    })
 }
 
 fn backup_ids(ids: Vec<u64>) -> Vec<BackupId> {

@@ -23,6 +23,7 @@ pub(super) const PRINTED: &[(&str, &str)] = &[
     ("backup list", "list of backup"),
     ("backup prove", "backup-task"),
     ("backup restore", "restored-vm"),
+    ("backup rollback", "backup-task"),
     ("backup show", "backup-detail"),
     ("backup tasks", "list of backup-task"),
     ("chaos abort", "chaos"),

@@ -133,6 +133,7 @@ pub(super) fn all_inputs() -> Vec<CompatTestInputObject> {
         input::<VerifyRepository>("verify-repository"),
         input::<ConfirmRepositoryKey>("confirm-key"),
         input::<CreateBackup>("create-backup"),
+        input::<pollux_api::RollBackToBackup>("roll-back-to-backup"),
         input::<ProveBackup>("prove-backup"),
         input::<RestoreBackup>("restore-backup"),
         input::<CreateBackupJob>("create-backup-job"),

@@ -1,5 +1,5 @@
-//! A local socket that serves a VM's screen to VNC viewers. The screen has no password, so by default only this user
-//! can connect.
+//! A local socket that serves a VM's screen to VNC viewers. Every user of a machine can reach its TCP ports, also that
+//! of an SSH tunnel, so only a viewer that is started here, on a private socket, needs no password.
 
 use std::{
     env,
@@ -58,7 +58,7 @@ pub(super) async fn serve(
     client: &ApiClient,
     name: &str,
     port: Option<u16>,
-    password: Option<VncPassword>,
+    always_asks_password: bool,
 ) -> Result<(), DesktopVncViewerError> {
     let private = tempfile::Builder::new().prefix("pollux-").permissions(PermissionsExt::from_mode(0o700)).tempdir()?;
     let path = private.path().join("screen");
@@ -66,7 +66,7 @@ pub(super) async fn serve(
         Some(port) => {
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?;
             let at = listener.local_addr()?;
-            note(&format!("the screen of VM {name} is at {at}, for every user of this machine; press Ctrl-C to stop"));
+            note(&format!("the screen of VM {name} is at {at}; press Ctrl-C to stop"));
             (VncListener::Port(listener), None)
         }
         None => (VncListener::Socket(bind(&path)?), start_viewer(&path)?),
@@ -74,6 +74,7 @@ pub(super) async fn serve(
     if port.is_none() && child.is_none() {
         note(&tunnel_instructions(name, &path));
     }
+    let password = (always_asks_password || child.is_none()).then(VncPassword::random);
     if let Some(password) = &password {
         note(&format!("viewers need the password {password}"));
     }
