@@ -104,6 +104,8 @@ impl Consensus {
             | Command::Image(_)
             | Command::ChangeSettings { .. }
             | Command::SetDefaultPool { .. }
+            | Command::DecideGuards { .. }
+            | Command::ReserveIps { .. }
             | Command::SetRack { .. }
             | Command::SetMemoryBudget { .. }
             | Command::SetLink { .. }

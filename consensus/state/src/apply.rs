@@ -34,6 +34,7 @@ mod memory_budgets;
 mod migration_queue;
 mod migration_volumes;
 mod migrations;
+mod nic_guards;
 mod node_removal;
 mod nodes;
 mod notifications;
@@ -91,6 +92,7 @@ use crate::{
     ha_settings::HaRestartOverrides,
     id::{ClusterId, Generation, Incarnation, NodeId, OpId, Owner, PoolId, ReplicaId, VmId, VolumeId},
     image::Images,
+    ip_claims::ReservedIps,
     job::NodeJob,
     limits::{AUTOMATIC_REASON_MAX, ClusterLimits, NAME_MAX},
     node::{JoinTokenRecord, Node, RemovedNode},
@@ -173,6 +175,9 @@ pub struct ClusterState {
     /// What the cluster does without an operator.
     #[serde(default)]
     pub settings: ClusterSettings,
+    /// IP addresses that guests may use only if their NICs declare them.
+    #[serde(default, skip_serializing_if = "ReservedIps::is_empty")]
+    pub reserved_ips: alloc::sync::Arc<ReservedIps>,
     /// Notification channels.
     #[serde(default, skip_serializing_if = "Notifications::is_unused")]
     pub notifications: Notifications,
@@ -551,6 +556,8 @@ impl LogEntryApplier<'_> {
             Command::ChangeSettings { rebuild, auto_balance } => self.change_settings(*rebuild, *auto_balance),
             Command::SetDefaultPool { name } => self.set_default_pool(name.as_deref()),
             Command::SetMemoryBudget { node, mib } => self.set_memory_budget(*node, *mib),
+            Command::DecideGuards { mode } => self.decide_guards(*mode),
+            Command::ReserveIps { reserve, release } => self.reserve_ips(reserve, release),
             Command::SetRack { node, rack } => self.set_rack(*node, rack.as_deref()),
             Command::SetLink { node, number, link } => self.set_link(*node, *number, link.as_ref()),
             Command::ReportUplinks { lost, present } => self.report_uplinks(lost, present),
@@ -608,6 +615,7 @@ impl LogEntryApplier<'_> {
             }
             VmCommand::SetAffinity { vm, placement } => self.set_affinity(*vm, placement),
             VmCommand::ChangeVm { vm, change } => self.reconfigure_vm(*vm, change),
+            VmCommand::ChangeNicGuard { vm, mac, change } => self.change_nic_guard(*vm, *mac, change),
             VmCommand::Reboot { vm, force } => self.reboot(*vm, *force),
             VmCommand::ReportHang { vm, expect, incarnation } => self.report_hang(*vm, *expect, *incarnation),
             VmCommand::Plug { vm, expect, incarnation, device } => self.plug(*vm, *expect, *incarnation, device),

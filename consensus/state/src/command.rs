@@ -36,6 +36,8 @@ use crate::{
     backup::BackupTaskId,
     ha_settings::HaRestartOverrides,
     id::{ClusterId, Generation, Incarnation, NodeId, OpId, PoolId, ReplicaId, VmId, VolumeId},
+    ip_claims::ReservedIps,
+    nic_guard::GuardMode,
     node::{DrainSpec, HostCapabilities, NodeLink},
     outage_event_dedup::NodeOrQuorumChange,
     settings::RebuildPolicy,
@@ -267,6 +269,10 @@ pub enum Command {
         /// `None`: any pool.
         name: Option<String>,
     },
+    /// Give this mode to the guard of every NIC that only counts.
+    DecideGuards { mode: GuardMode },
+    /// Reserve IP addresses, and release others.
+    ReserveIps { reserve: ReservedIps, release: ReservedIps },
     /// Put a node into a rack.
     SetRack {
         node: NodeId,

@@ -80,6 +80,8 @@ pub const SCREENS_SINCE: u32 = 6;
 pub const USERS_SINCE: u32 = 6;
 /// The level from which NICs have VLANs: an older daemon would put them into the bridge's default one.
 pub const VLANS_SINCE: u32 = 6;
+/// The level from which NICs have guards, and a guest's device state lists the MAC addresses behind them.
+pub const GUARDS_SINCE: u32 = 9;
 /// The level from which VMs have a TPM, Secure Boot, and a machine for Windows.
 pub const WINDOWS_SINCE: u32 = 6;
 
@@ -242,6 +244,7 @@ impl Command {
             | Self::BeginBalance {}
             | Self::EndBalance { .. }
             | Self::DrainNode { drain: Some(DrainSpec { evacuates_replicas: true, .. }), .. } => HEALING_SINCE,
+            Self::DecideGuards { .. } | Self::ReserveIps { .. } => GUARDS_SINCE,
             Self::AddToken { witness: true, .. } => WITNESS_SINCE,
             // These commands came with levels 4 and 3, and have no constant of their own.
             Self::RollBack { .. } | Self::AdoptPool { .. } => 4,
@@ -306,7 +309,9 @@ fn spec_level(spec: &VmSpec) -> u32 {
     let has_emulated_devices = *sata_disks > 0 || nics.iter().any(|nic| !nic.model.is_virtio());
     let has_tpm = disks.iter().any(|disk| disk.role == DiskRole::Tpm);
 
-    if *hardware_version > 0 {
+    if has_guards(nics) {
+        GUARDS_SINCE
+    } else if *hardware_version > 0 {
         HARDWARE_VERSIONS_SINCE
     } else if disk_layout.is_some() {
         DISK_LAYOUTS_SINCE
@@ -383,7 +388,9 @@ pub(crate) fn spec_change_level(change: &VmSpecChange) -> u32 {
         sata_disks.is_some_and(|count| count > 0) || nics.iter().any(|nic| !nic.model.is_virtio());
     let has_tpm = disks.iter().flatten().any(|disk| disk.role == DiskRole::Tpm);
 
-    if disk_layout.is_some() {
+    if has_guards(nics) {
+        GUARDS_SINCE
+    } else if disk_layout.is_some() {
         DISK_LAYOUTS_SINCE
     } else if placement.is_some() || protection.is_some() || expect.is_some() {
         CONDITIONAL_CHANGES_SINCE
@@ -409,6 +416,10 @@ pub(crate) fn spec_change_level(change: &VmSpecChange) -> u32 {
         // The level that introduced `ChangeVm` itself.
         4
     }
+}
+
+fn has_guards(nics: &[Nic]) -> bool {
+    nics.iter().any(|nic| !nic.guard.is_unset())
 }
 
 /// The cluster level from which every daemon understands this command; 0 if all versions do.
@@ -480,6 +491,11 @@ fn access_command_level(command: &AccessCommand) -> u32 {
 fn backup_command_level(command: &BackupCommand) -> u32 {
     if command.needs_backup_identities() {
         return BACKUP_IDENTITIES_SINCE;
+    }
+    if let BackupCommand::RestoreVm { spec, .. } = command
+        && has_guards(&spec.nics)
+    {
+        return GUARDS_SINCE;
     }
     if let BackupCommand::RestoreVm { spec, .. } = command
         && spec.disk_layout.is_some()
@@ -573,6 +589,9 @@ impl LogEntryApplier<'_> {
             }
             if self.state.level < TEAM_SAFEGUARDS_SINCE && common >= TEAM_SAFEGUARDS_SINCE {
                 self.protect_backups_of_all_jobs();
+            }
+            if self.state.level < GUARDS_SINCE && common >= GUARDS_SINCE {
+                self.guard_vms_of_teams();
             }
             self.state.level = common;
             let text = format!("all nodes support level {common}; older versions of pollux can no longer participate");

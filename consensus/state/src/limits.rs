@@ -129,6 +129,10 @@ pub const CPU_MAX_LEVEL_6: usize = 256;
 pub const CPU_MAX_LEGACY: usize = 128;
 /// NICs of one VM.
 pub const NICS_MAX: usize = 8;
+/// The IP addresses, prefixes and additional MAC addresses in the guards of one VM's NICs.
+pub const GUARD_ADDRESSES_MAX: usize = 32;
+/// Reserved IP addresses and prefixes of a cluster.
+pub const RESERVED_IPS_MAX: usize = 1024;
 /// MTU of a NIC, in bytes: from the IPv6 minimum to the jumbo frame size that switches commonly support.
 pub const NIC_MTU: core::ops::RangeInclusive<u32> = 1_280..=9_000;
 /// Default MTU of a NIC, in bytes: Ethernet's.

@@ -22,6 +22,7 @@ mod migration_volumes;
 mod migrations;
 mod mixed_versions;
 mod negative_controls;
+mod nic_guards;
 mod node_removal;
 mod notifications;
 mod outage_event_dedup;

@@ -10,9 +10,11 @@ use core::net::SocketAddr;
 use crate::{
     hot_add::HOT_ADD_MIB_MAX,
     limits::{
-        BRIDGE_MAX, CDROM_DRIVES, CPU_MAX, DATA_DISKS_MAX, DISKS_MAX, DISKS_PER_PORT_GROUP, KERNEL_CMDLINE_MAX,
-        MACHINE_MAX, MEMORY_MIB, NAME_MAX, NIC_MTU, NICS_MAX, PATH_MAX, SECTOR_BYTES, VCPUS, VOLUME_BYTES,
+        BRIDGE_MAX, CDROM_DRIVES, CPU_MAX, DATA_DISKS_MAX, DISKS_MAX, DISKS_PER_PORT_GROUP, GUARD_ADDRESSES_MAX,
+        KERNEL_CMDLINE_MAX, MACHINE_MAX, MEMORY_MIB, NAME_MAX, NIC_MTU, NICS_MAX, PATH_MAX, SECTOR_BYTES, VCPUS,
+        VOLUME_BYTES,
     },
+    nic_guard::check_ip,
     refusal::Refusal,
     text_sanitizing::clip,
     vlan,
@@ -61,6 +63,7 @@ impl VmSpec {
         if self.nics.len() > NICS_MAX {
             return Err(invalid("nics", format!("{} of them; a VM has at most {NICS_MAX}", self.nics.len())));
         }
+        self.check_guards()?;
         for (index, nic) in self.nics.iter().enumerate() {
             nic.validate()?;
             if self.nics.iter().take(index).any(|other| other.mac == nic.mac) {
@@ -246,13 +249,7 @@ impl Nic {
             return Err(invalid("nics", why));
         }
 
-        let fits = !self.bridge.is_empty() && self.bridge.len() <= BRIDGE_MAX;
-        // Linux allows no white space, `/` or `:` in the name of an interface.
-        if !fits || !self.bridge.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/' && byte != b':') {
-            let why =
-                format!("{:?} is not a valid bridge name; give the name of an interface", clip(&self.bridge, NAME_MAX));
-            return Err(invalid("nics", why));
-        }
+        check_bridge("nics", &self.bridge)?;
 
         if !NIC_MTU.contains(&self.mtu) {
             let min = NIC_MTU.start();
@@ -271,6 +268,32 @@ impl Nic {
         }
         Ok(())
     }
+}
+
+impl VmSpec {
+    pub(crate) fn check_guards(&self) -> Result<(), Refusal> {
+        let count: usize = self.nics.iter().map(|nic| nic.guard.address_count()).sum();
+        if count > GUARD_ADDRESSES_MAX {
+            let why = format!(
+                "{count} IP and MAC addresses; a VM has at most {GUARD_ADDRESSES_MAX}, so use prefixes or any-mac"
+            );
+            return Err(invalid("guard", why));
+        }
+        Ok(self.nics.iter().flat_map(|nic| &nic.guard.ips).try_for_each(|ip| check_ip(*ip))?)
+    }
+}
+
+/// Checks the name of a bridge, which is given as `what`.
+pub(crate) fn check_bridge(what: &'static str, bridge: &str) -> Result<(), Refusal> {
+    let fits = !bridge.is_empty() && bridge.len() <= BRIDGE_MAX;
+    // Linux allows no white space, `/` or `:` in the name of an interface.
+    if fits && bridge.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/' && byte != b':') {
+        return Ok(());
+    }
+    Err(invalid(
+        what,
+        format!("{:?} is not a valid bridge name; give the name of an interface", clip(bridge, NAME_MAX)),
+    ))
 }
 
 /// The major and minor version in a machine type such as `pc-q35-8.1`; `None` if it has none.

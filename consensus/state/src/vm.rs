@@ -16,6 +16,7 @@ use crate::{
     hot_add::{DimmSlots, VmSize},
     id::{Generation, MacAddr, NodeId, OpId, Owner, VmId, VolumeId},
     limits::{NIC_MTU_DEFAULT, TAKEOVER_MS_MAX},
+    nic_guard::NicGuard,
     unprotected_time::UnprotectedTime,
     vlan::VlanTrunk,
     vm_generation_id::VmGenerationId,
@@ -203,13 +204,31 @@ pub struct Nic {
     /// Its device model.
     #[serde(default, skip_serializing_if = "NicModel::is_virtio")]
     pub model: NicModel,
+    /// The rules for the frames that its guest sends.
+    #[serde(default, skip_serializing_if = "NicGuard::is_unset")]
+    pub guard: Box<NicGuard>,
 }
 
 impl Nic {
     /// A NIC that leaves its VLAN to the bridge.
     #[must_use]
     pub fn new(mac: MacAddr, bridge: String, mtu: u32) -> Self {
-        Self { mac, bridge, mtu, vlan: None, trunk: VlanTrunk::default(), disconnected: false, model: NicModel::Virtio }
+        Self {
+            mac,
+            bridge,
+            mtu,
+            vlan: None,
+            trunk: VlanTrunk::default(),
+            disconnected: false,
+            model: NicModel::Virtio,
+            guard: Box::default(),
+        }
+    }
+
+    /// True if both are the same NIC on the same network.
+    #[must_use]
+    pub fn is_same_connection(&self, other: &Self) -> bool {
+        self.mac == other.mac && self.bridge == other.bridge && self.vlan == other.vlan && self.trunk == other.trunk
     }
 
     /// True if it needs a bridge that filters VLANs.

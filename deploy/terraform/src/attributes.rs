@@ -35,6 +35,21 @@ pub(crate) enum Type {
     ObjectList(Vec<AttributeSpec>),
 }
 
+impl Type {
+    /// Gives each object of a list the fields that an earlier version did not store.
+    pub(crate) fn add_missing_fields(&self, value: &mut Value) {
+        let (Self::ObjectList(specs), Value::Array(objects)) = (self, value) else { return };
+        for object in objects {
+            let Value::Map(fields) = object else { continue };
+            for AttributeSpec(name, ..) in specs {
+                if fields.iter().all(|(key, _)| key.as_str() != Some(name)) {
+                    fields.push(((*name).into(), Value::Nil));
+                }
+            }
+        }
+    }
+}
+
 /// An attribute: its name, type, usage and description.
 pub(crate) struct AttributeSpec(pub &'static str, pub Type, pub Usage, pub &'static str);
 
@@ -123,7 +138,8 @@ pub(crate) fn refreshed(prior: &Value, mut actual: Value) -> Value {
         for (prior, item) in prior.iter().zip(actual) {
             let Value::Map(fields) = item else { continue };
             // A NIC keeps these unless they are set. Without a VLAN, it has none.
-            let is_open = |name: &str| ["mac", "mtu", "model"].contains(&name) && prior[name].is_nil();
+            let is_open =
+                |name: &str| ["mac", "mtu", "model", "guard", "allow", "ips"].contains(&name) && prior[name].is_nil();
             for (name, value) in fields {
                 if name.as_str().is_some_and(is_open) {
                     *value = Value::Nil;

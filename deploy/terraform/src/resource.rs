@@ -84,8 +84,10 @@ impl dyn Kind {
     /// Exactly the attributes of this version. The missing ones are null.
     pub(crate) fn complete(&self, mut values: Values) -> Values {
         let mut complete = Values::new();
-        for AttributeSpec(name, ..) in self.attributes() {
-            complete.insert(name.to_owned(), values.remove(name).unwrap_or(Value::Nil));
+        for AttributeSpec(name, value_type, ..) in self.attributes() {
+            let mut value = values.remove(name).unwrap_or(Value::Nil);
+            value_type.add_missing_fields(&mut value);
+            complete.insert(name.to_owned(), value);
         }
         complete
     }

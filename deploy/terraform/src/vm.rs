@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use pollux_api::{
-    ApiError, CloudInit, CreateNic, Desired, DiskBus, Firmware, Protection, VmView, is_of_cpu_level,
+    ApiError, CloudInit, CreateNic, Desired, DiskBus, Firmware, GuardMode, Protection, VmView, is_of_cpu_level,
     vm_file::VmSpecFile,
 };
 use pollux_http::client::ApiClient;
@@ -77,6 +77,11 @@ struct Config {
     own_volumes: Option<Vec<String>>,
 }
 
+/// A plan shows the removal of a VLAN that the configuration omits, so the NIC must not keep it.
+fn with_named_vlans(nic: CreateNic) -> CreateNic {
+    CreateNic { vlan: nic.vlan.or(Some(0)), trunk: nic.trunk.or(Some(String::new())), ..nic }
+}
+
 #[async_trait]
 impl Kind for Vm {
     fn noun(&self) -> &'static str {
@@ -91,6 +96,9 @@ impl Kind for Vm {
             AttributeSpec("mac", Text, Usage::Optional, "Its MAC address."),
             AttributeSpec("mtu", Number, Usage::Optional, "Its MTU, if not 1500."),
             AttributeSpec("model", Text, Usage::Optional, "e1000e for a guest without virtio drivers."),
+            AttributeSpec("guard", Text, Usage::Optional, "The mode of its guard: on, count or off."),
+            AttributeSpec("allow", TextSet, Usage::Optional, "Exceptions to its guard, such as dhcp-server."),
+            AttributeSpec("ips", TextSet, Usage::Optional, "The IP addresses and prefixes that it declares."),
         ];
         vec![
             AttributeSpec("id", Text, Usage::Computed, "Its name."),
@@ -180,7 +188,7 @@ impl Kind for Vm {
             windows: config.windows,
             screen: config.screen,
             protect: config.protection,
-            nic: config.nics,
+            nic: config.nics.into_iter().map(with_named_vlans).collect(),
             volumes: config.volumes,
             buses: config.buses,
             boot_order: config.boot_order,
@@ -225,9 +233,14 @@ impl Kind for Vm {
         let definition = client.vm_definition(name).await?;
         let own = own_volumes(client, &vm, prior).await?;
         let spec = definition.spec;
-        let nic = |CreateNic { bridge, vlan, trunk, mac, mtu, model }: &CreateNic| {
+        let nic = |CreateNic { bridge, vlan, trunk, mac, mtu, model, guard, allow, ips }: &CreateNic| {
             let model = model.unwrap_or_default();
-            json!({ "bridge": bridge, "vlan": vlan, "trunk": trunk, "mac": mac, "mtu": mtu, "model": model })
+            json!({
+                "bridge": bridge, "vlan": vlan, "trunk": trunk, "mac": mac, "mtu": mtu, "model": model,
+                "guard": guard.unwrap_or(GuardMode::On),
+                "allow": allow.as_deref().unwrap_or_default(),
+                "ips": ips.as_deref().unwrap_or_default(),
+            })
         };
         from_json(json!({
             "id": name,

@@ -41,6 +41,9 @@ pub struct FrameCounters {
     /// The same for frames from the bridge.
     #[serde(default)]
     pub limited_in: u64,
+    /// Guest frames that the guard dropped.
+    #[serde(default)]
+    pub guarded_out: u64,
     /// Announcements written to the TAP.
     pub announced: u64,
 }
@@ -55,7 +58,13 @@ impl FrameCounters {
     /// All frames of the guest, whether or not they left.
     #[must_use]
     pub const fn total_out(&self) -> u64 {
-        self.frames_out + self.refused() + self.malformed_out + self.oversize_out + self.lost_out + self.limited_out
+        self.frames_out
+            + self.refused()
+            + self.malformed_out
+            + self.oversize_out
+            + self.lost_out
+            + self.limited_out
+            + self.guarded_out
     }
 
     pub(crate) const fn count_refusal(&mut self, reason: FrameGateRefusal) {
@@ -86,6 +95,7 @@ impl std::ops::AddAssign for FrameCounters {
             dropped_in_full: self.dropped_in_full + other.dropped_in_full,
             limited_out: self.limited_out + other.limited_out,
             limited_in: self.limited_in + other.limited_in,
+            guarded_out: self.guarded_out + other.guarded_out,
             announced: self.announced + other.announced,
         };
     }

@@ -15,13 +15,16 @@ use crate::{
     bandwidth_limit::NicBandwidthLimit,
     frame_counters::FrameCounters,
     gate::{FrameGateOpenError, FrameGateRefusal, FrameGateVerdict, NicGenerationGate},
+    inner_macs::InnerMacs,
     lockstep_output_hold::OutputHoldBuffer,
     multicast_query::{QUERIED_VLANS_MAX, queries},
-    nic_port_task::{NicPortDrainResult, NicPortExitReason},
+    nic_port_task::{NicPortConfig, NicPortDrainResult, NicPortExitReason},
     offload_header::{self, EthernetFrameSizeError, FRAME_BYTES_MAX, OFFLOAD_BYTES, ethernet, with_empty_header},
+    port_guard::PortGuard,
     qemu_tap_wire::{self, NicPortQemuEndpoint},
-    rarp_announce::{RarpAnnouncement, is_announcement},
+    rarp_announce::{RarpAnnouncement, is_announcement, rarp},
     tap::{Tap, TapStatus},
+    vlans::with_tag,
 };
 
 /// Frames forwarded in one direction per turn, so that the other is not starved.
@@ -44,6 +47,9 @@ pub(crate) struct FrameForwarder {
     pub(crate) gate: NicGenerationGate,
     pub(crate) counters: FrameCounters,
     pub(crate) limit: NicBandwidthLimit,
+    mac: MacAddr,
+    guard: PortGuard,
+    inner_macs: InnerMacs,
     /// The generation under which QEMU runs; the gate compares it with the committed one.
     stamp: Generation,
     /// The last frame from the bridge.
@@ -81,7 +87,7 @@ impl PendingInboundFrame {
 }
 
 impl FrameForwarder {
-    pub(crate) fn new(wire: NicPortQemuEndpoint, tap: Tap, stamp: Generation) -> Self {
+    pub(crate) fn new(wire: NicPortQemuEndpoint, tap: Tap, config: NicPortConfig, inner_macs: InnerMacs) -> Self {
         Self {
             wire,
             tap: Arc::new(tap),
@@ -90,7 +96,10 @@ impl FrameForwarder {
             gate: NicGenerationGate::closed(),
             counters: FrameCounters::default(),
             limit: NicBandwidthLimit::default(),
-            stamp,
+            mac: config.mac,
+            guard: config.guard,
+            inner_macs,
+            stamp: config.generation,
             inbound: vec![0; OFFLOAD_BYTES + FRAME_BYTES_MAX].into_boxed_slice(),
             pending: None,
             announcement: None,
@@ -191,8 +200,8 @@ impl FrameForwarder {
     }
 
     /// Starts an announcement, whose first frame leaves now; an earlier one that is under way ends.
-    pub(crate) fn announce(&mut self, mac: MacAddr, now: Instant) -> Result<(), FrameGateRefusal> {
-        self.announcement = Some(RarpAnnouncement::new(mac, now));
+    pub(crate) fn announce(&mut self, now: Instant) -> Result<(), FrameGateRefusal> {
+        self.announcement = Some(RarpAnnouncement::new(now));
         self.announce_due()
     }
 
@@ -204,14 +213,13 @@ impl FrameForwarder {
     /// Sends the frame of the announcement that is due, through the gate and the hold like any other frame. While
     /// output is held, the kernel may still let frames pass by a permission that outlasts a takeover (safety rule 11).
     pub(crate) fn announce_due(&mut self) -> Result<(), FrameGateRefusal> {
-        let Some(announcement) = &mut self.announcement else { return Ok(()) };
+        let Some(mut announcement) = self.announcement.take() else { return Ok(()) };
         if let FrameGateVerdict::Refuse(reason) = self.gate.check(self.stamp) {
             // Another node owns the guest now, so the rest of the announcement would be false.
-            self.announcement = None;
             return Err(reason);
         }
 
-        for frame in self.tap.vlans().tagged_copies(&announcement.frame()) {
+        for frame in self.announcement_frames() {
             let frame = with_empty_header(&frame);
             match &mut self.hold {
                 Some(hold) => self.counters.lost_out += u64::from(!hold.push(&frame)),
@@ -229,8 +237,22 @@ impl FrameForwarder {
         }
 
         announcement.step(Instant::now(), self.blocked);
+        self.announcement = Some(announcement);
         self.query_multicast();
         Ok(())
+    }
+
+    /// One frame for the NIC in each of its VLANs, and one for each address behind it that the guard still permits.
+    fn announcement_frames(&self) -> Vec<Vec<u8>> {
+        let mut frames = self.tap.vlans().tagged_copies(&rarp(self.mac));
+        for inner in self.inner_macs.list() {
+            let frame = rarp(inner.mac);
+            let frame = inner.vlan.map_or_else(|| frame.to_vec(), |vlan| with_tag(&frame, vlan));
+            if !self.guard.would_drop(&frame) {
+                frames.push(frame);
+            }
+        }
+        frames
     }
 
     /// Prompts the guest to report its multicast groups; see [`queries`].
@@ -292,11 +314,16 @@ impl FrameForwarder {
             self.counters.count_refusal(reason);
             return;
         }
+        if !self.guard.admit(frame) {
+            self.counters.guarded_out += 1;
+            return;
+        }
         if !self.limit.outbound.admit(ethernet(frame).len()) {
             self.counters.limited_out += 1;
             return;
         }
 
+        self.inner_macs.learn(ethernet(frame), self.mac);
         match &mut self.hold {
             Some(hold) => self.counters.lost_out += u64::from(!hold.push(frame)),
             None => self.tap_is_gone |= send_to_bridge(&self.tap, &mut self.counters, frame, None),
@@ -321,6 +348,7 @@ impl FrameForwarder {
                 self.counters.dropped_in_closed += 1;
                 continue;
             }
+            self.inner_macs.forget(ethernet(&self.inbound[..bytes]));
             // A pending frame was charged to the limit at its first attempt.
             if pending.is_none() && !self.limit.inbound.admit(bytes.saturating_sub(OFFLOAD_BYTES)) {
                 self.counters.limited_in += 1;

@@ -12,7 +12,8 @@
 //! The [`NicGenerationGate`] enforces safety rules 1 and 4: a frame leaves only if its QEMU's generation is the
 //! committed one. It is pure, so that every order of events can be tested without a network. Behind it is the kernel's
 //! [`KernelNicFence`], which works even while this process is stalled (rule 5). Lockstep output is held between the two
-//! until the secondary has the epoch (rule 9).
+//! until the secondary has the epoch (rule 9). Before that, the [`PortGuard`] drops the frames in which the guest poses
+//! as somebody else (rule 40).
 //!
 //! Functions that query or change interfaces block. Tasks call them through [`rtnl_lock_offload::run`].
 //!
@@ -27,12 +28,14 @@ mod frame_forwarder;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod gate;
+mod inner_macs;
 mod lockstep_output_hold;
 mod multicast_query;
 mod netlink;
 mod nic_port_task;
 mod offload_header;
 mod parked_descriptors;
+mod port_guard;
 mod qemu_tap_wire;
 mod rarp_announce;
 pub mod rtnl_lock_offload;
@@ -48,12 +51,14 @@ pub use fence::{KernelNicFence, NicFenceAttachError, RESPONSE_MAX_AGE, SendPermi
 pub use firewall_check::firewall_blocks;
 pub use frame_counters::FrameCounters;
 pub use gate::{FrameGateOpenError, FrameGateRefusal, FrameGateVerdict, NicGenerationGate};
+pub use inner_macs::{InnerMac, InnerMacs};
 pub use lockstep_output_hold::{HeldFrame, OutputHoldBuffer};
 pub use nic_port_task::{
     NicPortConfig, NicPortDrainResult, NicPortExitReason, NicPortHandle, NicPortTask, PortGateOpenError,
     RarpAnnounceError,
 };
 pub use offload_header::{FRAME_BYTES_MAX, FRAME_BYTES_MIN, OFFLOAD_BYTES};
+pub use port_guard::{GuardRules, PortGuard, ViolationRecord};
 pub use qemu_tap_wire::{NicPortQemuEndpoint, QemuTapWireSetupError};
 pub use tap::{Tap, TapCreateError, tap_name};
 pub use uplink_check::{

@@ -32,7 +32,9 @@ use crate::{
     frame_counters::FrameCounters,
     frame_forwarder::FrameForwarder,
     gate::{FrameGateOpenError, FrameGateRefusal},
+    inner_macs::InnerMacs,
     parked_descriptors::ParkedDescriptors,
+    port_guard::PortGuard,
     qemu_tap_wire::NicPortQemuEndpoint,
     rtnl_lock_offload,
     tap::Tap,
@@ -42,14 +44,17 @@ use crate::{
 /// Commands that wait for the port's task. One actor sends them, nearly always one at a time.
 const COMMANDS_MAX: usize = 16;
 
-/// Identifies a NIC.
-#[derive(Debug, Clone, Copy)]
+/// The NIC that a port serves.
+#[derive(Debug, Clone)]
 pub struct NicPortConfig {
     pub vm: VmId,
     /// Its number in the VM, from 0.
     pub nic: u8,
     /// The generation under which its QEMU runs, or will run once it is continued.
     pub generation: Generation,
+    pub mac: MacAddr,
+    /// A port has its guard from the start, so its gate never opens without one (safety rule 40).
+    pub guard: PortGuard,
 }
 
 /// The reason why a port ended.
@@ -123,6 +128,8 @@ pub struct NicPortHandle {
     held: watch::Receiver<u64>,
     tap_name: String,
     fence: Option<KernelNicFence>,
+    guard: PortGuard,
+    inner_macs: InnerMacs,
     problem: watch::Receiver<Option<String>>,
     end: watch::Receiver<Option<NicPortExitReason>>,
 }
@@ -145,9 +152,11 @@ impl NicPortTask {
         let (held_tx, held_rx) = watch::channel(0);
         let tap_name = tap.name().to_owned();
         let (monitor, problem) = TapMonitor::new(fence.clone());
+        let guard = config.guard.clone();
+        let inner_macs = InnerMacs::default();
 
         let port = Self {
-            forwarder: FrameForwarder::new(wire, tap, config.generation),
+            forwarder: FrameForwarder::new(wire, tap, config, inner_macs.clone()),
             monitor,
             commands: commands_rx,
             published: Arc::clone(&published),
@@ -170,6 +179,8 @@ impl NicPortTask {
             held: held_rx,
             tap_name,
             fence,
+            guard,
+            inner_macs,
             problem,
             end: end_rx,
         }
@@ -295,6 +306,18 @@ impl NicPortHandle {
         self.fence.clone()
     }
 
+    /// The port's guard.
+    #[must_use]
+    pub const fn guard(&self) -> &PortGuard {
+        &self.guard
+    }
+
+    /// The MAC addresses behind its NIC.
+    #[must_use]
+    pub const fn inner_macs(&self) -> &InnerMacs {
+        &self.inner_macs
+    }
+
     /// Returns a socket for another process, which must never read it. If this process dies, the TAP and the wire
     /// close with that socket, instead of delaying its exit. Nobody writes to them meanwhile.
     ///
@@ -342,14 +365,14 @@ impl NicPortHandle {
         self.try_request(FrameForwarder::drain).await
     }
 
-    /// Tells the network that the guest with address `mac` is here now: three frames within 200 ms, as far as the gate
-    /// stays open. Returns when the first is out.
+    /// Tells the network that the NIC and the addresses behind it are here now: three times within 200 ms, as far as
+    /// the gate stays open. Returns when the first frames are out.
     ///
     /// # Errors
     /// The gate is not open for this port's QEMU, or the port has ended.
-    pub async fn announce(&self, mac: MacAddr) -> Result<(), RarpAnnounceError> {
+    pub async fn announce(&self) -> Result<(), RarpAnnounceError> {
         let announced = self
-            .request(move |forwarder| forwarder.announce(mac, Instant::now()))
+            .request(move |forwarder| forwarder.announce(Instant::now()))
             .await
             .map_err(RarpAnnounceError::Ended)?;
         announced.map_err(RarpAnnounceError::Refused)

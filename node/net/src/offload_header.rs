@@ -8,6 +8,8 @@
 //! Numbers are in host byte order. A guest can thus pass up to 64 KiB of a TCP stream in one piece, and the last
 //! interface on the path segments it and computes the checksums.
 
+use pollux_guard::Offloads;
+
 /// Length of the offload header, in bytes.
 pub const OFFLOAD_BYTES: usize = 10;
 /// The largest frame of any NIC, in bytes: 64 KiB of payload and the Ethernet header with two VLAN tags.
@@ -25,6 +27,7 @@ const SEGMENTS_AT: usize = 1;
 const HEADERS_AT: usize = 2;
 const SEGMENT_AT: usize = 4;
 const CHECKSUMMED_AT: usize = 6;
+const CHECKSUM_OFFSET_AT: usize = 8;
 /// A tag follows the two addresses.
 const TAG_AT: usize = OFFLOAD_BYTES + 12;
 
@@ -45,6 +48,15 @@ pub(crate) fn with_empty_header(frame: &[u8]) -> Vec<u8> {
 /// The frame without its offload header.
 pub(crate) fn ethernet(frame: &[u8]) -> &[u8] {
     frame.get(OFFLOAD_BYTES..).unwrap_or_default()
+}
+
+/// The work that the header of a frame requests. The frame has passed [`check_size`].
+pub(crate) fn offloads(frame: &[u8]) -> Offloads {
+    let checksum_at = usize::from(u16_at(frame, CHECKSUMMED_AT)) + usize::from(u16_at(frame, CHECKSUM_OFFSET_AT));
+    Offloads {
+        checksum_at: (frame[0] & NEEDS_CHECKSUM != 0).then_some(checksum_at),
+        is_segmented: frame[SEGMENTS_AT] != 0,
+    }
 }
 
 /// Checks a frame for a NIC that sends at most `largest` bytes per frame after segmentation.

@@ -58,10 +58,9 @@ pub(crate) fn is_announcement(frame: &[u8]) -> bool {
     split_at_tag(&expected) == Some((addresses, rest))
 }
 
-/// An announcement in progress: the address, its beginning and the number of frames sent.
+/// An announcement in progress: its beginning and the number of frames sent.
 #[derive(Debug)]
 pub(crate) struct RarpAnnouncement {
-    mac: MacAddr,
     since: Instant,
     sent: usize,
     /// The port was blocked when the last frame was sent.
@@ -70,12 +69,8 @@ pub(crate) struct RarpAnnouncement {
 }
 
 impl RarpAnnouncement {
-    pub(crate) fn new(mac: MacAddr, now: Instant) -> Self {
-        Self { mac, since: now, sent: 0, blocked: false, poll_until: now + Duration::from_millis(POLL_TIMEOUT_MS) }
-    }
-
-    pub(crate) fn frame(&self) -> [u8; FRAME_BYTES] {
-        rarp(self.mac)
+    pub(crate) fn new(now: Instant) -> Self {
+        Self { since: now, sent: 0, blocked: false, poll_until: now + Duration::from_millis(POLL_TIMEOUT_MS) }
     }
 
     /// The time of the next frame; `None` when all have been sent.
@@ -133,7 +128,7 @@ mod tests {
     /// The times of an announcement's frames, on a port that is blocked for its first `blocked_ms`.
     fn schedule_ms(blocked_ms: u128) -> Vec<u128> {
         let since = Instant::now();
-        let mut announcement = RarpAnnouncement::new(MacAddr([2; 6]), since);
+        let mut announcement = RarpAnnouncement::new(since);
         let mut due_ms = Vec::new();
         while let Some(due) = announcement.due() {
             let ms = (due - since).as_millis();

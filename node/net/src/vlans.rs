@@ -5,6 +5,8 @@
 
 use std::ops::RangeInclusive;
 
+use pollux_wire::id::MacAddr;
+
 use crate::netlink::VlanEntry;
 
 /// The EtherType of a tag.
@@ -64,16 +66,29 @@ impl VlanConfig {
 
     /// A frame without a tag, once for each VLAN, as the guest would send it there.
     pub(crate) fn tagged_copies(&self, frame: &[u8]) -> Vec<Vec<u8>> {
-        let (addresses, rest) = frame.split_at(TAG_AT.min(frame.len()));
         let mut copies = Vec::new();
         if self.untagged.is_some() || self.is_empty() {
             copies.push(frame.to_vec());
         }
         for vlan in self.tagged.iter().cloned().flatten() {
-            copies.push([addresses, &TAG, &vlan.to_be_bytes(), rest].concat());
+            copies.push(with_tag(frame, vlan));
         }
         copies
     }
+}
+
+/// A frame without a tag, with that of `vlan`.
+pub(crate) fn with_tag(frame: &[u8], vlan: u16) -> Vec<u8> {
+    let (addresses, rest) = frame.split_at(TAG_AT.min(frame.len()));
+    [addresses, &TAG, &vlan.to_be_bytes(), rest].concat()
+}
+
+/// The source address of a frame, and the VLAN in its tag if it names one.
+pub(crate) fn source_and_vlan(frame: &[u8]) -> Option<(MacAddr, Option<u16>)> {
+    let (addresses, rest) = frame.split_at_checked(TAG_AT)?;
+    // The upper four bits are the frame's priority.
+    let vlan = rest.strip_prefix(&TAG).and_then(<[u8]>::first_chunk).map(|tag| u16::from_be_bytes(*tag) & 0xfff);
+    Some((MacAddr(*addresses.last_chunk()?), vlan.filter(|vlan| *vlan != 0)))
 }
 
 /// The addresses of a frame, and everything behind its tag, if it has one.

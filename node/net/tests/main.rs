@@ -2,6 +2,7 @@
 
 mod fence;
 mod fixture;
+mod guard;
 mod port;
 mod tap;
 mod uplink_check;

@@ -234,10 +234,10 @@ fn an_announcement_teaches_the_bridge_where_the_guest_is() {
         let peer = BridgePeer::join();
         let guest = NicPortWithFakeQemu::start(G1).await;
 
-        assert!(matches!(guest.port.announce(GUEST).await, Err(RarpAnnounceError::Refused(_))));
+        assert!(matches!(guest.port.announce().await, Err(RarpAnnounceError::Refused(_))));
         assert_eq!(learnt_port(GUEST), None, "a closed gate announces nothing");
         guest.port.open_gate(G1).await.unwrap();
-        guest.port.announce(GUEST).await.unwrap();
+        guest.port.announce().await.unwrap();
 
         assert_eq!(learnt_port(GUEST), Some(guest.tap.clone()));
         for _ in 0..3 {
@@ -256,7 +256,7 @@ fn an_announcement_in_lockstep_waits_for_its_epoch() {
         let guest = NicPortWithFakeQemu::start_open().await;
         guest.port.hold_output(1, 1).await.unwrap();
 
-        guest.port.announce(GUEST).await.unwrap();
+        guest.port.announce().await.unwrap();
         wait_until("all three frames wait", || *guest.port.held().borrow() == 3 * HELD).await;
         assert_eq!((learnt_port(GUEST), guest.port.counters().announced), (None, 0));
 
@@ -277,7 +277,7 @@ fn announcement_repeats_once_port_forwards() {
         assert_eq!(uplink.forward_delay_ms, 4_000);
         let guest = NicPortWithFakeQemu::start_open().await;
 
-        guest.port.announce(GUEST).await.unwrap();
+        guest.port.announce().await.unwrap();
 
         assert!(guest.port.is_blocked().await);
         let received = loop {
@@ -296,7 +296,7 @@ fn announcement_repeats_once_port_forwards() {
 fn announcement_triggers_multicast_queries() {
     in_namespace(|| async {
         let guest = NicPortWithFakeQemu::start_open().await;
-        guest.port.announce(GUEST).await.unwrap();
+        guest.port.announce().await.unwrap();
 
         let igmp = guest.recv().await;
         let mld = guest.recv().await;
@@ -311,7 +311,7 @@ fn qemu_announcement_is_not_guest_traffic() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
         let guest = NicPortWithFakeQemu::start_open().await;
-        guest.port.announce(GUEST).await.unwrap();
+        guest.port.announce().await.unwrap();
         let announcement = peer.recv().await;
 
         guest.send_raw(&plain(&announcement));
@@ -329,7 +329,7 @@ fn announcement_stops_when_gate_closes() {
     in_namespace(|| async {
         let peer = BridgePeer::join();
         let guest = NicPortWithFakeQemu::start_open().await;
-        guest.port.announce(GUEST).await.unwrap();
+        guest.port.announce().await.unwrap();
 
         guest.port.close_gate().await;
         let announced = guest.port.counters().announced;
@@ -554,7 +554,7 @@ fn frames_and_epochs_do_not_wait_for_the_rtnl_lock() {
 
         // An announcement starts a check of the TAP.
         guest.port.open_gate(G1).await.unwrap();
-        guest.port.announce(GUEST).await.unwrap();
+        guest.port.announce().await.unwrap();
         wait_until("it is announced", || guest.port.counters().announced == 3).await;
         guest.port.hold_output(1, 1).await.unwrap();
         guest.send(7);

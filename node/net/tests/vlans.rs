@@ -96,7 +96,7 @@ async fn after_two_tags(vlans: VlanConfig) -> (u32, Option<u16>) {
 async fn each_vlan_gets_the_announcement() {
     let (peer, guest) = network(VlanConfig { untagged: Some(20), tagged: vec![10..=11] }).await;
     let three = async || [tag(&peer.recv().await), tag(&peer.recv().await), tag(&peer.recv().await)];
-    guest.port.announce(GUEST).await.unwrap();
+    guest.port.announce().await.unwrap();
     for _ in 0..3 {
         assert_eq!(three().await, [Some(20), Some(10), Some(11)]);
     }
@@ -104,7 +104,7 @@ async fn each_vlan_gets_the_announcement() {
     assert_eq!(asked, [None, Some(10), Some(11)], "the guest is asked for its groups in each");
 
     guest.port.hold_output(1, 1).await.unwrap();
-    guest.port.announce(GUEST).await.unwrap();
+    guest.port.announce().await.unwrap();
     guest.port.release_output(guest.port.end_epoch().await.unwrap()).await;
     assert_eq!(three().await, [Some(20), Some(10), Some(11)]);
     assert_eq!(guest.port.counters().frames_out, 0, "none of them is the guest's");

@@ -37,16 +37,17 @@ backup: cgroup disk mirror panics repository state volume wire
 cgroup:
 qemu: cgroup wire
 memory: wire
-net: wire
+guard: wire
+net: guard wire
 vm: state wire
 replication: failpoints link memory state vm wire
-agent: api cgroup disk failpoints image link memory net qemu replication stamps state vm volume wire
+agent: api cgroup disk failpoints guard image link memory net qemu replication stamps state vm volume wire
 pools: disk failpoints gateway link mirror nfs raft rbd stamps state volume wire
 healing: state
 history: api wire
 leader: healing raft state wire
 notify: api panics state
-daemon: agent api auth backup cloud-init disk failpoints healing history http image leader link memory mirror net notify oidc panics pools qemu raft replication stamps state state-dir vm vnc volume wire
+daemon: agent api auth backup cloud-init disk failpoints guard healing history http image leader link memory mirror net notify oidc panics pools qemu raft replication stamps state state-dir vm vnc volume wire
 lab: cgroup
 probe: wire
 chaos: api http lab probe state vnc wire
@@ -55,7 +56,7 @@ pollux: api cli daemon state-dir web wire
 ";
 
 /// The folders from top to bottom. A package may depend only on packages in its own folder, or in a later one.
-const FOLDERS: [&str; 11] = [
+const FOLDERS: [&str; 12] = [
     "node/pollux",
     "node/interface",
     "node/chaos",
@@ -63,6 +64,7 @@ const FOLDERS: [&str; 11] = [
     "node/compute",
     "node/storage",
     "node/net",
+    "node/guard",
     "node/api",
     "node/base",
     "consensus",

@@ -237,7 +237,7 @@ fn opentofu_plans_for_a_team_and_its_viewers() {
         fs::write(place.dir.join("main.tf"), main).unwrap();
     };
     place.succeed("pollux image add base base.qcow2 && pollux quota set shop --vcpus 2");
-    let ann = place.remote_user("ann --role admin --tag shop");
+    let ann = place.remote_user("ann --role admin --tag shop --all-networks");
     let viewer = place.remote_user("auditor --role viewer");
 
     with_names(r#""a", "b", "c""#);

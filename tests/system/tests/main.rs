@@ -13,6 +13,7 @@ mod drain;
 mod frozen_daemon;
 mod frozen_host;
 mod full_pool;
+mod guard;
 mod guest_exit_during_migration;
 mod ha_restart;
 mod host_shutdown;

@@ -110,6 +110,7 @@ fn check_release(version: &str) {
         // Their servers do not exist, which is a problem in `cluster status`.
         objects.remove_channels(&cluster);
     }
+    cluster.decide_guards();
     cluster.wait_healthy();
     wait_until("the cluster level to be set", || cluster.status("n1"), |status| status.level > 0);
 

@@ -34,6 +34,7 @@ fn vm_migrates_between_successive_releases() {
         assert_eq!(guest.boot_id(), boot, "with {node} upgraded");
         assert!(cluster.status(aside).level >= level);
     }
+    cluster.decide_guards();
     cluster.wait_healthy();
     cluster.wait_settled("n2");
 }

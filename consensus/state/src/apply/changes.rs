@@ -1,12 +1,13 @@
 //! Finds the VMs and volumes that entries have affected, so that nobody has to examine all of them after each entry.
 
-use alloc::collections::BTreeSet;
+use alloc::{collections::BTreeSet, sync::Arc};
 
 use crate::{
     ClusterState,
     apply::lookup::VolumeTerm,
     collections::Table,
     id::{NodeId, OpId, PoolId, VmId, VolumeId},
+    ip_claims::ReservedIps,
     node::Node,
     operation::{Operation, OperationKind},
     shutdown::Shutdowns,
@@ -20,9 +21,10 @@ pub struct Baseline {
     level: u32,
     shutdowns: Shutdowns,
     down: BTreeSet<NodeId>,
-    nodes: Table<NodeId, Node>,
+    pub(super) nodes: Table<NodeId, Node>,
     pools: Table<PoolId, Pool>,
-    vms: Table<VmId, Vm>,
+    pub(super) vms: Table<VmId, Vm>,
+    pub(super) reserved_ips: Arc<ReservedIps>,
     volumes: Table<VolumeId, Volume>,
     operations: Table<OpId, Operation>,
 }
@@ -46,6 +48,7 @@ impl ClusterState {
             pools: self.pools.clone(),
             // Only the rows are needed, not the indexes.
             vms: Table::clone(&self.vms),
+            reserved_ips: self.reserved_ips.clone(),
             volumes: Table::clone(&self.volumes),
             operations: Table::clone(&self.operations),
         }

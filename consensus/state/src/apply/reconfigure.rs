@@ -2,7 +2,9 @@
 
 use alloc::{boxed::Box, format, string::String, vec::Vec};
 
-use super::{ApplyResult, EventSubject, LogEntryApplier, volume_snapshots::check_writable};
+use super::{
+    ApplyResult, EventSubject, LogEntryApplier, nic_guards::take_over_guards, volume_snapshots::check_writable,
+};
 use crate::{
     apply::lookup::VmTerm,
     command::{ApplyOutcome, Refusal},
@@ -18,7 +20,7 @@ use crate::{
 
 impl LogEntryApplier<'_> {
     /// Changes a VM's settings, immediately if it has no owner. Otherwise only its name, `autostart`, `priority`,
-    /// `limits` and `annotations` change now, and the rest at the next start.
+    /// `limits`, `annotations` and guards change now, and the rest at the next start.
     pub(super) fn reconfigure_vm(&mut self, id: VmId, change: &VmSpecChange) -> ApplyResult {
         let vm = self.vm(id)?;
         // Compare-and-set: the user may require that nobody has changed the settings since they read them.
@@ -30,10 +32,14 @@ impl LogEntryApplier<'_> {
         let change = &VmSpecChange { annotations: annotations.map(Box::new), ..change.clone() };
 
         // `now` is for the running guest. `next` has the whole change, on top of earlier ones that still wait.
-        let now = vm.spec.with_change(change.immediate_part());
+        let mut now = vm.spec.with_change(change.immediate_part());
         let next = vm.next_spec.as_deref().unwrap_or(&vm.spec).with_change(change.clone());
+        if change.nics.is_some() {
+            take_over_guards(&mut now, &next);
+        }
         let new_protection = change.protection.filter(|protection| *protection != vm.protection);
         self.check_reconfiguration(vm, change, &next, new_protection)?;
+        now.check_guards()?;
 
         let old = vm.spec.clone();
         let event = self.describe_change(vm, &now, &next);

@@ -6,14 +6,17 @@
 use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 
 use super::{
-    ApplyResult, LogEntryApplier, imposed_limits::enforce_imposed_limits, quotas::enforce_quotas,
+    ApplyResult, LogEntryApplier,
+    imposed_limits::enforce_imposed_limits,
+    nic_guards::{check_not_weakened, present_and_next_nics},
+    quotas::enforce_quotas,
     reserves::check_reserves,
 };
 use crate::{
     ClusterState, Refusal,
     access_scope::AccessScope,
     annotations::Annotations,
-    feature_level::EXACT_SCOPES_SINCE,
+    feature_level::{EXACT_SCOPES_SINCE, GUARDS_SINCE},
     vm::{Nic, Vm, VmSpec},
     volume::Volume,
 };
@@ -163,6 +166,9 @@ fn check_vm_changes(
         }
         if let Some(new) = new {
             check_new_nics(old, new, grants, before.level)?;
+            if before.level >= GUARDS_SINCE && !scope.is_unlimited() {
+                check_not_weakened(before, old, new, scope)?;
+            }
         }
     }
     Ok(())
@@ -226,18 +232,13 @@ fn check_granting_tags(state: &ClusterState, old: &Annotations, new: &Annotation
 /// A VM keeps the connections that somebody else gave it. Any other NIC must be on a network that one of the user's
 /// `grants` allows.
 fn check_new_nics(old: Option<&Vm>, new: &Vm, grants: &[&AccessScope], level: u32) -> Result<(), Refusal> {
-    fn nics(vm: &Vm) -> impl Iterator<Item = &Nic> {
-        // The NICs that the VM gets at its next start count, too.
-        vm.next_spec.as_deref().into_iter().chain([&vm.spec]).flat_map(VmSpec::connected_nics)
-    }
-    let is_same = |one: &Nic, other: &Nic| {
-        one.mac == other.mac && one.bridge == other.bridge && one.vlan == other.vlan && one.trunk == other.trunk
-    };
-    let is_old = |nic: &Nic| old.into_iter().flat_map(nics).any(|old| is_same(old, nic));
+    let is_old = |nic: &Nic| old.into_iter().flat_map(present_and_next_nics).any(|old| old.is_same_connection(nic));
     // A user in several groups may use only the networks of those that cover this VM.
     let covering = || grants.iter().filter(|grant| grant.covers(&new.spec.annotations().tags));
     let is_allowed = |nic: &Nic| covering().any(|grant| grant.allows_nic(nic, level >= EXACT_SCOPES_SINCE));
-    let Some(nic) = nics(new).find(|nic| !is_allowed(nic) && !is_old(nic)) else { return Ok(()) };
+    // The refusal names the first such NIC of the next start, if there is one.
+    let mut nics = new.next_spec.as_deref().into_iter().chain([&new.spec]).flat_map(VmSpec::connected_nics);
+    let Some(nic) = nics.find(|nic| !is_allowed(nic) && !is_old(nic)) else { return Ok(()) };
 
     let allowed: Vec<String> =
         covering().flat_map(|grant| &grant.networks).map(|network| format!("{network}")).collect();

@@ -1,6 +1,6 @@
 //! Proposed changes of one VM.
 
-use alloc::{string::String, vec::Vec};
+use alloc::{boxed::Box, string::String, vec::Vec};
 
 use serde::{Deserialize, Serialize};
 use strum::VariantNames;
@@ -8,10 +8,11 @@ use strum::VariantNames;
 use crate::{
     failover_history::{MeasuredHaRestartDelays, OutageBreakdown},
     feature_level::{
-        FAILOVERS_SINCE, IMPORTS_SINCE, LARGE_GUESTS_SINCE, SCREENS_SINCE, SHUTDOWN_SINCE, SUCCESSORS_SINCE,
-        VLANS_SINCE, WATCHDOGS_SINCE, spec_change_level,
+        FAILOVERS_SINCE, GUARDS_SINCE, IMPORTS_SINCE, LARGE_GUESTS_SINCE, SCREENS_SINCE, SHUTDOWN_SINCE,
+        SUCCESSORS_SINCE, VLANS_SINCE, WATCHDOGS_SINCE, spec_change_level,
     },
-    id::{Generation, Incarnation, NodeId, OpId, VmId},
+    id::{Generation, Incarnation, MacAddr, NodeId, OpId, VmId},
+    nic_guard::NicGuardChange,
     operation::{MigrationOptions, MigrationReport, VolumeMigratingWithVm},
     vm::{AffinityRules, DesiredVmState, HotpluggableDevice, LockstepPolicy, Protection, VmSpecChange, VmStopCause},
 };
@@ -260,6 +261,8 @@ pub enum VmCommand {
     SetAffinity { vm: VmId, placement: AffinityRules },
     /// A user changes the VM's specification. The current run keeps the settings that it began with.
     ChangeVm { vm: VmId, change: VmSpecChange },
+    /// A user changes the guard of a NIC. That takes effect at once.
+    ChangeNicGuard { vm: VmId, mac: MacAddr, change: Box<NicGuardChange> },
     /// A user wants the VM to reboot: this run ends and the next begins.
     Reboot {
         vm: VmId,
@@ -338,6 +341,7 @@ impl VmCommand {
             | Self::SetProtection { .. }
             | Self::SetAffinity { .. }
             | Self::ChangeVm { .. }
+            | Self::ChangeNicGuard { .. }
             | Self::Reboot { .. }
             | Self::EndOutage { .. } => None,
         }
@@ -349,6 +353,8 @@ impl VmCommand {
         match self {
             Self::Release { cause: VmStopCause::Shutdown, .. } => SHUTDOWN_SINCE,
             Self::ChangeVm { change, .. } => spec_change_level(change),
+            Self::ChangeNicGuard { .. } => GUARDS_SINCE,
+            Self::Plug { device: HotpluggableDevice::Nic(nic), .. } if !nic.guard.is_unset() => GUARDS_SINCE,
             Self::Plug { device: HotpluggableDevice::Growth { .. }, .. }
             | Self::Unplug { device: HotpluggableDevice::Growth { .. }, .. } => LARGE_GUESTS_SINCE,
             Self::Plug { device: HotpluggableDevice::Nic(nic), .. } if !nic.model.is_virtio() => IMPORTS_SINCE,

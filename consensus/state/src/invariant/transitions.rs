@@ -14,7 +14,9 @@ use crate::{
     ClusterState,
     command::{ApplyOutcome, Command, ImageCommand, Proposal, RecycleBinCommand, VmCommand, VolumeCommand},
     disk_layout::DiskBus,
+    feature_level::GUARDS_SINCE,
     id::{NodeId, Owner, VmId},
+    nic_guard::NicGuard,
     node::Node,
     operation::{Operation, OperationKind, OperationResult},
     vm::{
@@ -260,6 +262,7 @@ fn describe(old: &Vm, new: &Vm) -> String {
 /// they must describe the machine that runs.
 fn check_spec(old: &Vm, new: &Vm, transition: ClusterStateTransition<'_>) -> CheckResult {
     let is_allowed = new.spec == expected_spec(old, new, transition)
+        || is_guard_change(old, new, transition)
         || is_reconfiguration(old, new, transition)
         || is_hotplug(old, new, transition);
     let rule = "a running VM keeps the specification that it started with";
@@ -318,7 +321,24 @@ fn is_reconfiguration(old: &Vm, new: &Vm, transition: ClusterStateTransition<'_>
         annotations: new.spec.annotations.clone(),
         ..old.spec.clone()
     };
-    expected == new.spec
+    without_guards(&expected) == without_guards(&new.spec)
+}
+
+/// Only guards have changed, by a user's request or because the cluster has reached their level.
+fn is_guard_change(old: &Vm, new: &Vm, transition: ClusterStateTransition<'_>) -> bool {
+    let is_requested = matches!(transition.proposal.command, Command::DecideGuards { .. })
+        || matches!(transition.vm_command(), Some(&VmCommand::ChangeNicGuard { vm, .. }) if vm == old.id);
+    let is_upgrade = transition.before.level < GUARDS_SINCE && transition.after.level >= GUARDS_SINCE;
+    (is_requested || is_upgrade) && without_guards(&expected_spec(old, new, transition)) == without_guards(&new.spec)
+}
+
+/// A guard is not part of the guest's hardware.
+fn without_guards(spec: &VmSpec) -> VmSpec {
+    let mut spec = spec.clone();
+    for nic in &mut spec.nics {
+        *nic.guard = NicGuard::default();
+    }
+    spec
 }
 
 /// True if only devices, vCPUs or memory have changed, while the VM is stopped or at the request of its owner (safety

@@ -11,6 +11,7 @@ use strum::VariantNames as _;
 
 use super::{
     backups::{NIGHTLY, VAULT, adopt, backed_up, job_settings, repository_settings, restore_volume},
+    nic_guards::{change_guard, reserve},
     *,
 };
 use crate::{
@@ -35,6 +36,11 @@ use crate::{
     vm::{LockstepPair, PairReplacementNode, PairRole, PendingReboot, TakeoverAwaitingLease},
     volume::{OfflineVolumeHold, Pool, Replica, StorageMigration, VolumeMoveRetention, VolumeSnapshot},
     volume_restore::{MissingUnits, VolumeRestore},
+};
+use crate::{
+    ip_claims::ReservedIp,
+    limits::{GUARD_ADDRESSES_MAX, RESERVED_IPS_MAX},
+    nic_guard::{Allowance, GuardMode, IpNet, NicGuard},
 };
 
 /// One proposal per kind of command, in the order of the golden file.
@@ -306,6 +312,22 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
             task: Some(BackupTaskId(3)),
         }
         .into(),
+        change_guard(
+            WEB,
+            spec("web").nics[0].mac,
+            &[
+                "any-mac",
+                "mac=00:00:5e:00:01:01",
+                "dhcp-server",
+                "router",
+                "tags",
+                "stp",
+                "192.0.2.0/28",
+                "2001:db8::5",
+            ],
+        ),
+        Command::DecideGuards { mode: GuardMode::Off },
+        reserve(Some(20), "192.0.2.1"),
     ];
     let number = |(at, command): (usize, Command)| Proposal {
         user: None,
@@ -352,6 +374,10 @@ fn every_kind_of_command_has_a_sample() {
     for variant in nested.into_iter().flatten().chain(Command::VARIANTS) {
         assert!(sampled.contains(*variant), "add a {variant}");
     }
+}
+
+fn longest_ips(count: usize) -> impl Iterator<Item = IpNet> {
+    (0..count as u128).map(|number| core::net::IpAddr::V6((u128::MAX - number).into()).into())
 }
 
 fn largest_quota() -> crate::quota::Quota {
@@ -596,7 +622,15 @@ fn largest_possible_state_fits_in_a_snapshot() {
         trunk,
         disconnected: true,
         model: crate::vm::NicModel::E1000e,
+        guard: Box::new(NicGuard {
+            mode: GuardMode::Off,
+            allow: [Allowance::AnyMac, Allowance::DhcpServer, Allowance::Router, Allowance::Tags, Allowance::Stp]
+                .into(),
+            ips: longest_ips(GUARD_ADDRESSES_MAX / NICS_MAX).collect(),
+        }),
     };
+    let reserved = |ip| ReservedIp { bridge: nic.bridge.clone(), vlan, ip };
+    state.reserved_ips = longest_ips(RESERVED_IPS_MAX).map(reserved).collect::<BTreeSet<_>>().into();
     let tagged = Annotations { tags: words(TAGS_MAX), notes: String::new(), managed_by: "m".repeat(NAME_MAX) };
     let annotated = Annotations { notes: "n".repeat(NOTES_MAX), ..tagged.clone() };
     let spec = VmSpec {

@@ -262,6 +262,7 @@ impl StateMachineProptestDriver {
                 let from = replicas().nth(usize::from(action.variant % 3));
                 VolumeCommand::BeginRebuild { volume, from, pool, version }.into()
             }
+            3 if action.one_in(3) => self.guard_command(action),
             3 => VolumeCommand::AbortRebuild { op, reason: "no answer".into() }.into(),
             4 if action.variant % 5 == 0 => VolumeCommand::WantReplicas { volume, count: action.variant % 4 }.into(),
             4 if action.variant % 5 == 1 => VolumeCommand::ReserveSpace { volume, bytes: 1 << 20 }.into(),
@@ -451,6 +452,15 @@ impl StateMachineProptestDriver {
             },
         };
         (by, command)
+    }
+
+    fn guard_command(&self, action: &RandomProposal) -> Command {
+        let setting = ["router", "192.0.2.5", "192.0.2.0/28"][usize::from(action.variant / 9 % 3)];
+        match action.variant / 3 % 3 {
+            0 => Command::DecideGuards { mode: crate::nic_guard::GuardMode::On },
+            1 => super::nic_guards::reserve(None, "192.0.2.1"),
+            _ => super::nic_guards::change_guard(WEB, spec("web").nics[0].mac, &[setting]),
+        }
     }
 
     fn change(&self, action: &RandomProposal) -> VmSpecChange {

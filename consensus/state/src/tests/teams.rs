@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// A cluster with the volume `data`, and the operators `shop`, `hr` and `lab`, each limited to the tag of that name.
-fn with_teams() -> ClusterStateFixture {
+pub(super) fn with_teams() -> ClusterStateFixture {
     with_teams_at(LEVEL)
 }
 
@@ -35,7 +35,7 @@ fn with_teams_at(level: u32) -> ClusterStateFixture {
 }
 
 impl ClusterStateFixture {
-    fn propose_as(&mut self, user: &str, command: impl Into<Command>) -> Result<(), Refusal> {
+    pub(super) fn propose_as(&mut self, user: &str, command: impl Into<Command>) -> Result<(), Refusal> {
         let proposal = Proposal { user: Some(user.into()), ..self.proposal(N1, command) };
         self.apply(&proposal).outcome.into_result().map(drop)
     }
@@ -76,10 +76,11 @@ fn teams_leave_operations_to_each_other_and_to_the_cluster() {
 }
 
 /// Creates a stopped VM with these tags and one NIC on `lan0`.
-fn tagged_vm(name: &str, tags: &[&str], vlan: Option<u16>, trunk: &str) -> Command {
+pub(super) fn tagged_vm(name: &str, tags: &[&str], vlan: Option<u16>, trunk: &str) -> Command {
     let mut spec = spec(name);
     let tags = tags.iter().map(ToString::to_string).collect();
     spec.annotations = crate::annotations::Annotations { tags, ..Default::default() }.boxed();
+    *spec.nics[0].guard = crate::nic_guard::NicGuard::ON;
     spec.nics[0].vlan = vlan;
     spec.nics[0].trunk = trunk.parse().unwrap_or_default();
     Command::CreateVm { spec, home: N1, desired: DesiredVmState::Stopped { force: false } }

@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// The specification that the user asked for. While the VM runs, only its name, `autostart`, `priority`, `limits`,
-/// `annotations` and hotplugged devices, vCPUs and memory change; other changes wait in
+/// `annotations`, guards and hotplugged devices, vCPUs and memory change; other changes wait in
 /// [`Vm::next_spec`](super::Vm::next_spec).
 ///
 /// The default has every feature turned off. It is not valid: it lacks a name, a size and anything to boot.

@@ -39,6 +39,9 @@ def run_module(
 
 def with_type(key: str, value: Any) -> Any:
     """Converts a value to the type that its key has in a site file."""
+    if key == "guard" and isinstance(value, bool):
+        # YAML reads a bare on or off as a boolean.
+        return "on" if value else "off"
     for convert, keys in KEYS_BY_TYPE.items():
         if key in keys:
             try:

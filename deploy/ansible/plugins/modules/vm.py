@@ -43,7 +43,9 @@ options:
     type: "list"
     elements: "str"
   nics:
-    description: NICs, each with C(bridge), and optionally C(vlan), C(trunk), C(mac), C(mtu) and C(model).
+    description:
+      - NICs, each with C(bridge), and optionally C(vlan), C(trunk), C(mac), C(mtu), C(model), C(guard), C(allow) and C(ips).
+      - An existing NIC keeps the settings that are omitted. A C(vlan) of 0 removes its VLAN.
     type: "list"
     elements: "dict"
   firmware:

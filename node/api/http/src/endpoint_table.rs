@@ -58,6 +58,11 @@ macro_rules! verbs {
                 Operator Write POST "/v1/vms/{name}/grow" grow_vm(name): GrowVm -> VmView, "Add vCPUs or memory to a running VM";
                 Operator Write POST "/v1/vms/{name}/nics" add_nic(name): CreateNic -> VmView, "Add a NIC to a VM, even while it runs";
                 Operator Write DELETE "/v1/vms/{name}/nics/{mac}" remove_nic(name, mac) -> VmView, "Remove a NIC from a VM, even while it runs";
+                Operator Write POST "/v1/vms/{name}/nics/{mac}/set" set_nic_guard(name, mac): SetNicGuard -> VmView, "Change the guard of a NIC, even while its VM runs";
+                Viewer Read GET "/v1/guard" guard() -> GuardView, "Undecided guards, dropped frames and reserved IP addresses";
+                Admin Write POST "/v1/guard/decide" decide_guards(): DecideGuards -> GuardView, "Turn every guard that only counts on or off";
+                Admin Write POST "/v1/guard/reserve" reserve_ips(): ReservedIps -> GuardView, "Reserve IP addresses, such as a gateway's";
+                Admin Write POST "/v1/guard/release" release_ips(): ReservedIps -> GuardView, "Release reserved IP addresses";
                 Operator Write POST "/v1/vms/{name}/insert" insert_iso(name): InsertIso -> VmView, "Insert an ISO into a VM's CD-ROM drive, even while it runs";
                 Operator Write POST "/v1/vms/{name}/eject" eject_iso(name): EjectIso -> VmView, "Eject an ISO from a VM, even while it runs";
                 Operator Write POST "/v1/volumes/{name}/rename" rename_volume(name): RenameVolume -> VolumeView, "Rename a volume";
@@ -253,19 +258,19 @@ pub(crate) mod types {
         AddRepository, AddUser, AllowFaults, ApplyVm, AttachVolume, BackupDetailView, BackupJobView, BackupTaskView,
         BackupView, BalanceVmsRequest, BulkAction, BulkResult, CephLogin, ChaosView, CloneSnapshot, CloneVm,
         ClusterSettingsView, ClusterShutdownView, ClusterView, ConfirmRepositoryKey, CreateBackup, CreateBackupJob,
-        CreateNic, CreateVm, CreateVolume, DrainNode, DrainPlan, EjectIso, ExportVolume, FailoverDrillRequest,
-        FaultForecast, FaultView, GrantGroupRole, GrowVm, GrowVolume, HealingView, ImageView, ImportExportJobView,
-        ImportImage, ImportMachine, ImportVm, ImportVolume, InjectFault, InsertIso, InstallVm, IssuedUserKeyView,
-        JoinTokenRequest, JoinTokenView, LoadBalancePlanView, LockstepPreflight, MigrateVm, MoveVolume, NodeView,
-        NotifyChannelView, OperationView, PeerCheckView, PlacementExplanationView, PlanDevices, PlanVm, PoolView,
-        Preflight, PreflightView, ProveBackup, QuotaView, RecoverySheetView, RecycleBinView, ReleaseLostVmRequest,
-        RemoteAccessView, RemoveNode, RemoveRepository, RemovedView, RenameVolume, RepositoryCheckView,
-        RepositoryLossView, RepositoryView, ReserveUploadRequest, ResourceUsageSample, RestartVm, RestoreBackup,
-        RestoredVmView, RevokeGroupRole, RollBackToBackup, SetBackupJob, SetClusterSettings, SetHaRestartMode,
-        SetMemoryBudget, SetNodeLabelsRequest, SetNodeRack, SetOidcProvider, SetPoolUrl, SetQuota, SetRepository,
-        SetUserRole, SetVm, SetVmAffinity, SetVmProtectionRequest, SetVolume, SingleSignOnView,
-        SnapshotCloneResultView, SnapshotRef, SnapshotView, StartVm, StopVm, TakeBack, Undelete, UploadedFileView,
-        UsageHistoryView, UsageView, UserView, VerificationView, VerifyRepository, VerifyVolume, VmDefinition,
-        VmFromImage, VmPlan, VmView, VolumeFromImage, VolumeView,
+        CreateNic, CreateVm, CreateVolume, DecideGuards, DrainNode, DrainPlan, EjectIso, ExportVolume,
+        FailoverDrillRequest, FaultForecast, FaultView, GrantGroupRole, GrowVm, GrowVolume, GuardView, HealingView,
+        ImageView, ImportExportJobView, ImportImage, ImportMachine, ImportVm, ImportVolume, InjectFault, InsertIso,
+        InstallVm, IssuedUserKeyView, JoinTokenRequest, JoinTokenView, LoadBalancePlanView, LockstepPreflight,
+        MigrateVm, MoveVolume, NodeView, NotifyChannelView, OperationView, PeerCheckView, PlacementExplanationView,
+        PlanDevices, PlanVm, PoolView, Preflight, PreflightView, ProveBackup, QuotaView, RecoverySheetView,
+        RecycleBinView, ReleaseLostVmRequest, RemoteAccessView, RemoveNode, RemoveRepository, RemovedView,
+        RenameVolume, RepositoryCheckView, RepositoryLossView, RepositoryView, ReserveUploadRequest, ReservedIps,
+        ResourceUsageSample, RestartVm, RestoreBackup, RestoredVmView, RevokeGroupRole, RollBackToBackup, SetBackupJob,
+        SetClusterSettings, SetHaRestartMode, SetMemoryBudget, SetNicGuard, SetNodeLabelsRequest, SetNodeRack,
+        SetOidcProvider, SetPoolUrl, SetQuota, SetRepository, SetUserRole, SetVm, SetVmAffinity,
+        SetVmProtectionRequest, SetVolume, SingleSignOnView, SnapshotCloneResultView, SnapshotRef, SnapshotView,
+        StartVm, StopVm, TakeBack, Undelete, UploadedFileView, UsageHistoryView, UsageView, UserView, VerificationView,
+        VerifyRepository, VerifyVolume, VmDefinition, VmFromImage, VmPlan, VmView, VolumeFromImage, VolumeView,
     };
 }

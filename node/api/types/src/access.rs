@@ -71,6 +71,9 @@ pub struct AddUser {
     /// Limits the networks of NICs, as `br0` or `br0,vlan=20-29`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<String>,
+    /// Allows every network. An operator or admin with `tags` needs either this or `networks`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub all_networks: bool,
 }
 
 /// Change a user's role, or its limits.
@@ -83,7 +86,8 @@ pub struct SetUserRole {
     /// New tags; an empty list lifts this limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tags: Option<Vec<String>>,
-    /// New networks; an empty list lifts this limit.
+    /// New networks; an empty list allows all. A change that makes a user an operator or admin of tags needs this, unless
+    /// the user has networks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub networks: Option<Vec<String>>,
 }

@@ -97,6 +97,10 @@ pub enum ProblemCode {
     VmStateNotSaved,
     /// A VM's NIC is disconnected.
     VmNetworkLost,
+    /// The guards of some NICs only count, so their guests can pose as others.
+    GuardUndecided,
+    /// A guard drops frames of a VM. Only the explanation of that VM has this problem.
+    VmFramesDropped,
     /// A VM's firmware found nothing to boot.
     VmNoBootDevice,
     /// Secure Boot refuses a VM's boot loader.

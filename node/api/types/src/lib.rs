@@ -31,11 +31,13 @@ mod cpu_levels;
 mod error;
 mod event;
 mod failover;
+mod guard;
 mod host_check;
 mod image;
 mod import_export;
 mod list_query;
 mod migration;
+mod nic;
 mod node;
 mod node_links;
 mod notifications;
@@ -96,6 +98,9 @@ pub use cpu_levels::{CPU_LEVELS, is_of_cpu_level, split_cpu_flags, without_cpu_f
 pub use error::{ApiError, ErrorCode, ErrorKind};
 pub use event::{EventView, EventsView};
 pub use failover::{FailoverView, LastFailoversView};
+pub use guard::{
+    DecideGuards, GuardDropKind, GuardDropView, GuardMode, GuardView, NicGuardView, ReservedIps, SetNicGuard,
+};
 pub use host_check::{CheckState, CheckView};
 pub use image::{AddImage, CloudInit, ImageKind, ImageView, VmFromImage, VolumeFromImage};
 pub use import_export::{
@@ -107,6 +112,7 @@ pub use migration::{
     BLACKOUT_MS_DEFAULT, Blocker, MigrateVm, MigrationDryRunTargetView, MigrationForecastView, MigrationStorageMode,
     MigrationVolumePlanView, Preflight, PreflightView,
 };
+pub use nic::CreateNic;
 pub use node::{
     LostHostDeclaration, MemoryBudgetView, NodeHealthView, NodeRole, NodeView, RaftLogHealthView, RejectionCounts,
     RemoveNode, RemovedView, SetMemoryBudget,
@@ -158,7 +164,7 @@ pub use vm::{
 pub use vm_clone::CloneVm;
 pub use vm_definition::{ApplyVm, PlanDevices, PlanVm, SettingChange, VmDefinition, VmPlan};
 pub use vm_limits::VmLimits;
-pub use vm_setting_values::{CreateNic, DiskBus, Firmware, GuestWatchdogAction, NicModel, VmPlacementPriority};
+pub use vm_setting_values::{DiskBus, Firmware, GuestWatchdogAction, NicModel, VmPlacementPriority};
 pub use vm_settings::{
     CreateVm, INSTALL_MEMORY_MIB_DEFAULT, MEMORY_MIB_DEFAULT, PartialVm, SetVm, VCPUS_DEFAULT, VmSettings,
     WINDOWS_MEMORY_MIB_DEFAULT, WINDOWS_VCPUS_DEFAULT, unless_default,

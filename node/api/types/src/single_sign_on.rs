@@ -50,6 +50,9 @@ pub struct GrantGroupRole {
     /// Limits the networks of NICs, as `br0` or `br0,vlan=20-29`.
     #[serde(default)]
     pub networks: Vec<String>,
+    /// Allows every network. An operator or admin with `tags` needs either this or `networks`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub all_networks: bool,
 }
 
 /// The rights of a group's members.

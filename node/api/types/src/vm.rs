@@ -80,13 +80,19 @@ pub struct NicView {
     /// Device model.
     #[serde(default)]
     pub model: crate::NicModel,
+    /// Its guard; `null` until all nodes are upgraded.
+    #[serde(default)]
+    pub guard: Option<crate::NicGuardView>,
 }
 
 impl From<NicView> for CreateNic {
-    fn from(NicView { mac, bridge, mtu, vlan, trunk, model }: NicView) -> Self {
-        // Older daemons reject the field, so the default is left out.
-        let model = if model == crate::NicModel::Virtio { None } else { Some(model) };
-        Self { bridge, mac: Some(mac), mtu: Some(mtu), vlan, trunk, model }
+    fn from(NicView { mac, bridge, mtu, vlan, trunk, model, guard }: NicView) -> Self {
+        let nic = Self { bridge, mac: Some(mac), mtu: Some(mtu), vlan, trunk, model: Some(model), ..Self::default() };
+        match guard {
+            Some(guard) => Self { guard: Some(guard.mode), allow: Some(guard.allow), ips: Some(guard.ips), ..nic },
+            None => nic,
+        }
+        .without_defaults()
     }
 }
 
@@ -122,6 +128,9 @@ pub struct VmView {
     /// is fixed.
     #[serde(default)]
     pub cut_off: Option<String>,
+    /// The frames that the guards of its NICs have dropped, or would drop.
+    #[serde(default)]
+    pub guard_drops: Vec<crate::GuardDropView>,
     /// A risk of its CPU setting, with the remedy.
     #[serde(default)]
     pub cpu_warning: Option<String>,

@@ -87,7 +87,7 @@ pub struct VmSettings {
     #[schemars(extend("x-applies" = AT_NEXT_START, "x-default" = "none"))]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub append: Option<String>,
-    /// All NICs. In a change, a NIC without a MAC address or a model keeps that of the current NIC at its position.
+    /// All NICs. In a change, each keeps the settings that it omits, and its guard changes immediately.
     #[schemars(extend("x-applies" = AT_NEXT_START, "x-default" = "none"))]
     #[schemars(extend("x-file-key" = "nic", "x-flags" = ["nic", "no-nics"]))]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -275,7 +275,7 @@ impl VmSettings {
     #[must_use]
     pub fn without_newer_settings(mut self) -> Self {
         for nic in self.nics.iter_mut().flatten() {
-            nic.model = None;
+            (nic.model, nic.guard, nic.allow, nic.ips) = (None, None, None, None);
         }
         Self {
             name: self.name,

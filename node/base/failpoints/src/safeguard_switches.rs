@@ -24,11 +24,14 @@ pub enum DisableableSafeguard {
     PoolFailureCount,
     /// The fence of shared storage, without which the late writes of a former gateway land (safety rule 39).
     StorageFence,
+    /// The guard that a port has from its start. Without it, a port gets its guard only when that changes (safety rule
+    /// 40).
+    GuardBeforeGate,
 }
 
 impl DisableableSafeguard {
     /// All of them.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Fence,
         Self::Leases,
         Self::HeldOutput,
@@ -36,6 +39,7 @@ impl DisableableSafeguard {
         Self::Generations,
         Self::PoolFailureCount,
         Self::StorageFence,
+        Self::GuardBeforeGate,
     ];
 
     /// Its name in the environment variable.
@@ -49,6 +53,7 @@ impl DisableableSafeguard {
             Self::Generations => "generations",
             Self::PoolFailureCount => "pool-failure-count",
             Self::StorageFence => "storage-fence",
+            Self::GuardBeforeGate => "guard-before-gate",
         }
     }
 }

@@ -30,6 +30,7 @@ pub(crate) fn healthy_cluster() -> ClusterInventory {
         secondary: (guest.protection == LabGuestProtection::Lockstep)
             .then_some(Secondary { protects: true, ..secondary_on(node(2)) }),
         nics: vec![Nic {
+            guard: None,
             mac: String::new(),
             bridge: "br0".into(),
             mtu: 1500,

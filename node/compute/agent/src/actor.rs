@@ -415,6 +415,7 @@ impl VmActor {
         guest.prepend_console(&earlier_output);
         if let Some(spec) = &self.spec {
             guest.set_limits(spec.limits());
+            guest.set_guards(&spec.nics, self.guard_context());
         }
 
         self.guest.send_replace(Some(guest.clone()));
@@ -468,6 +469,8 @@ impl VmActor {
             self.lockstep_policy = vm.lockstep_policy;
             if let Some(guest) = self.guest() {
                 guest.set_limits(vm.spec.limits());
+                // Before the core sees this state, which may make it open the gates (safety rule 40).
+                guest.set_guards(&vm.spec.nics, self.shared.guard_context.as_of(&applied));
             }
             if let Some(primary) = &self.primary {
                 primary.set_policy(self.lockstep_policy);
@@ -502,6 +505,11 @@ impl VmActor {
         let host = self.shared.launcher.clone();
         let vm = self.vm;
         self.shared.spawn(async move { host.discard_kept_guest(vm).await });
+    }
+
+    fn guard_context(&self) -> crate::GuardContext {
+        let applied = self.applied.borrow().clone();
+        self.shared.guard_context.as_of(&applied)
     }
 
     fn guest(&self) -> Option<Arc<dyn Guest>> {
@@ -847,6 +855,7 @@ impl VmActor {
             dimm_slots,
             initial_state,
             offloads,
+            guard_context: self.guard_context(),
             events,
         });
         self.worker.queue(HypervisorJob::Launch { number: self.machine_number, devices, request, reports }).await;

@@ -9,6 +9,7 @@ use std::{
 
 use parking_lot::{Mutex, MutexGuard};
 use pollux_link::{PeerAddress, RecvStream, SendStream, VerifiedPeer};
+use pollux_net::ViolationRecord;
 use pollux_replication::{
     ConsoleLog, EpochStats, MemoryVerifyProgress,
     lockstep_forecast::{self, EpochForecast},
@@ -36,6 +37,7 @@ use super::{
     actor::{IncomingReplicationStream, VmActor, VmActorHandle, VmActorMessage, VmActorStatus},
     console::ConsoleHandle,
     error::VmRequestError,
+    guard_context::GuardContext,
     hotplug_tracker::HotplugTracker,
     hypervisor_traits::Guest,
 };
@@ -118,8 +120,16 @@ impl VmActorRegistry {
         }
 
         let mut baseline = Baseline::default();
+        let mut guard_context = GuardContext::default();
         loop {
-            let state = applied.borrow_and_update().state.clone();
+            let latest = applied.borrow_and_update().clone();
+            // An address that one VM declares concerns the guards of all others.
+            let previous = std::mem::replace(&mut guard_context, self.shared.guard_context.as_of(&latest));
+            if previous != guard_context {
+                self.actors().values().for_each(|actor| actor.affected.notify_one());
+            }
+
+            let state = latest.state;
             self.notify_actors(&state, state.affected_since(&baseline).vms);
             baseline = state.baseline();
             self.shared.notify_changed();
@@ -172,6 +182,12 @@ impl VmActorRegistry {
     #[must_use]
     pub fn disconnected_nics(&self, vm: VmId) -> Vec<(MacAddr, String)> {
         self.guest(vm).map(|guest| guest.disconnected_nics()).unwrap_or_default()
+    }
+
+    /// The frames that the guards of `vm` have found here, by NIC.
+    #[must_use]
+    pub fn guard_violations(&self, vm: VmId) -> Vec<(MacAddr, ViolationRecord)> {
+        self.guest(vm).map(|guest| guest.guard_violations()).unwrap_or_default()
     }
 
     /// The cumulative resource usage of `vm` in its local machine.

@@ -5,6 +5,7 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use pollux_net::ViolationRecord;
 use pollux_qemu::{GuestAgentError, GuestProbe, GuestProbeReply, VncConnection};
 use pollux_replication::{
     ConsoleLog, EpochStats, GuestResult, MemoryVerifyProgress, ReplicableGuest, ReplicatedGuestError,
@@ -12,13 +13,15 @@ use pollux_replication::{
 use pollux_state::{
     hot_add::DimmSlots,
     id::{Generation, MacAddr, VmId, VolumeId},
-    vm::{HotpluggableDevice, VmSpec},
+    vm::{HotpluggableDevice, Nic, VmSpec},
     vm_generation_id::VmGenerationId,
     vm_limits::VmLimits,
 };
 use pollux_vm::VmEffectTicket;
 use pollux_volume::DriveStats;
 use tokio::sync::{mpsc, watch};
+
+use crate::guard_context::GuardContext;
 
 /// Resuming a guest failed.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -122,6 +125,8 @@ pub struct GuestLaunchRequest {
     pub initial_state: GuestInitialState,
     /// Its NICs offer checksum and segmentation offload. It can then only migrate to nodes that offer them too.
     pub offloads: bool,
+    /// What the guards of its NICs know of the cluster at first.
+    pub guard_context: GuardContext,
     /// The receiver of its events.
     pub events: mpsc::Sender<GuestEvent>,
 }
@@ -266,6 +271,14 @@ pub trait Guest: ReplicableGuest {
 
     /// Changes the limits on its resources.
     fn set_limits(&self, _limits: VmLimits) {}
+
+    /// Changes the guards of these NICs, from their next frame on.
+    fn set_guards(&self, _nics: &[Nic], _context: GuardContext) {}
+
+    /// The frames that its guards have found, by NIC.
+    fn guard_violations(&self) -> Vec<(MacAddr, ViolationRecord)> {
+        Vec::new()
+    }
 
     /// Kills its process, to simulate a failure. The machine reports its end as usual.
     fn kill(&self) {}

@@ -15,6 +15,7 @@ mod boot_limit;
 mod clock;
 mod console;
 mod error;
+mod guard_context;
 mod host_suspend;
 mod hotplug_tracker;
 pub mod hypervisor_traits;
@@ -48,6 +49,7 @@ pub use boot_limit::BootLimit;
 pub use clock::DaemonUptimeClock;
 pub use console::{CONSOLES_MAX, ConsoleChangeWaiter, ConsoleClientCountGuard, ConsoleHandle};
 pub use error::VmRequestError;
+pub use guard_context::{GuardContext, GuardContextCache};
 pub use hotplug_tracker::HotplugGuard;
 pub use lease_renewal::GuestLeases;
 pub use live_changes::TimedGuestPauseGuard;
@@ -97,6 +99,8 @@ pub struct VmActorSharedContext {
     pub ids: IdGenerator,
     /// Leases of guests that may only run while the leader responds.
     pub leases: GuestLeases,
+    /// What the guards of all NICs know of the cluster.
+    pub guard_context: GuardContextCache,
     /// Cancelled when the daemon is to exit after its guests have stopped.
     pub stop_guests_and_exit: CancellationToken,
     /// Cancelled when the daemon is to exit and keep its guests for the next incarnation.

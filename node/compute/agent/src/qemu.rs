@@ -413,7 +413,9 @@ impl QemuMachineFactory {
                 nics.push(nic_fd);
                 continue;
             }
-            let (port, nic_fd) = self.create_nic(request.vm, request.generation, (nic, slot), request.offloads).await?;
+            let rules = request.guard_context.rules(nic, &spec.nics);
+            let (port, nic_fd) =
+                self.create_nic(request.vm, request.generation, (nic, slot), request.offloads, rules).await?;
             if let Some(rescuer) = &supervision.rescuer {
                 let (_, handle) = &port;
                 rescuer.hold_nic(handle).await;

@@ -32,6 +32,18 @@ pub fn network_config(macs: &[MacAddr], addresses: &[String]) -> Result<String, 
     Ok(json!({ "version": 2, "ethernets": nics }).to_string())
 }
 
+/// The addresses that `text` gives a NIC, in each family in which it gets no others. With DHCP, its IPv4 addresses are
+/// not all known.
+///
+/// # Errors
+/// See [`AddressError`].
+pub fn fixed_addresses(text: &str) -> Result<Vec<IpAddr>, AddressError> {
+    let nic = interface(MacAddr([0; 6]), text)?;
+    let with_prefixes = nic["addresses"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    let addresses = with_prefixes.filter_map(|address| address.split_once('/')?.0.parse().ok());
+    Ok(addresses.filter(|address: &IpAddr| address.is_ipv6() || nic["dhcp4"] != true).collect())
+}
+
 fn interface(mac: MacAddr, text: &str) -> Result<Value, AddressError> {
     let mut nic = json!({ "match": { "macaddress": mac.to_string() } });
     for part in text.split(',').map(str::trim) {
@@ -97,6 +109,13 @@ mod tests {
         });
         assert_eq!(interface(MAC, text), Ok(expected));
         assert_eq!(interface(MAC, "dhcp").unwrap()["dhcp4"], true);
+    }
+
+    #[test]
+    fn addresses_beside_dhcp_are_not_fixed() {
+        let fixed = |text| Vec::from_iter(fixed_addresses(text).unwrap().iter().map(ToString::to_string));
+        assert_eq!(fixed("192.0.2.20/24,gw=192.0.2.1,2001:db8::20/64"), ["192.0.2.20", "2001:db8::20"]);
+        assert_eq!(fixed("dhcp,192.0.2.20/24,2001:db8::20/64"), ["2001:db8::20"]);
     }
 
     #[test]

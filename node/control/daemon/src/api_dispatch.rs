@@ -11,15 +11,16 @@ use futures::{future::BoxFuture, stream::BoxStream};
 use pollux_api::{
     AcceptStaleReplicaRequest, AddImage, AddNodeLink, AddPool, AddReplica, ApiError, ApplyVm, AttachVolume,
     BalanceVmsRequest, BulkAction, BulkResult, CephLogin, CloneVm, ClusterSettingsView, ClusterShutdownView,
-    ClusterView, CreateNic, CreateVm, CreateVolume, DeleteVm, DeleteVolume, DrainNode, DrainPlan, EjectIso,
-    EventsQuery, EventsView, ExportVolume, FailoverDrillRequest, GrowVm, GrowVolume, HealingView, ImageView,
-    ImportExportJobView, ImportImage, ImportMachine, ImportVm, ImportVolume, InsertIso, InstallVm, JoinTokenRequest,
-    JoinTokenView, ListQuery, LoadBalancePlanView, LockstepPreflight, MigrateVm, MoveVolume, NodeView, OperationView,
-    PeerCheckView, PlacementExplanationView, PlanDevices, PlanVm, PoolView, Preflight, PreflightView,
-    ReleaseLostVmRequest, RemoveNode, RemovedView, RenameVolume, ReserveUploadRequest, RestartVm, SetClusterSettings,
-    SetHaRestartMode, SetMemoryBudget, SetNodeLabelsRequest, SetNodeRack, SetVm, SetVmAffinity, SetVmProtectionRequest,
-    SetVolume, StartVm, StopVm, TakeBack, UploadedFileView, UserView, VerificationView, VerifyVolume, VmDefinition,
-    VmFromImage, VmPlan, VmSerialConsoleLog, VmView, VolumeFromImage, VolumeView, console::ConsoleStartPosition,
+    ClusterView, CreateNic, CreateVm, CreateVolume, DecideGuards, DeleteVm, DeleteVolume, DrainNode, DrainPlan,
+    EjectIso, EventsQuery, EventsView, ExportVolume, FailoverDrillRequest, GrowVm, GrowVolume, GuardView, HealingView,
+    ImageView, ImportExportJobView, ImportImage, ImportMachine, ImportVm, ImportVolume, InsertIso, InstallVm,
+    JoinTokenRequest, JoinTokenView, ListQuery, LoadBalancePlanView, LockstepPreflight, MigrateVm, MoveVolume,
+    NodeView, OperationView, PeerCheckView, PlacementExplanationView, PlanDevices, PlanVm, PoolView, Preflight,
+    PreflightView, ReleaseLostVmRequest, RemoveNode, RemovedView, RenameVolume, ReserveUploadRequest, ReservedIps,
+    RestartVm, SetClusterSettings, SetHaRestartMode, SetMemoryBudget, SetNicGuard, SetNodeLabelsRequest, SetNodeRack,
+    SetVm, SetVmAffinity, SetVmProtectionRequest, SetVolume, StartVm, StopVm, TakeBack, UploadedFileView, UserView,
+    VerificationView, VerifyVolume, VmDefinition, VmFromImage, VmPlan, VmSerialConsoleLog, VmView, VolumeFromImage,
+    VolumeView, console::ConsoleStartPosition,
 };
 use pollux_auth::ApiKeySecret;
 use pollux_http::{
@@ -328,6 +329,31 @@ impl Changes for Daemon {
 
     fn remove_nic(&self, name: &str, mac: &str) -> impl Future<Output = Result<VmView, ApiError>> {
         self.vms.remove_nic(name, mac)
+    }
+
+    fn set_nic_guard(
+        &self,
+        name: &str,
+        mac: &str,
+        request: SetNicGuard,
+    ) -> impl Future<Output = Result<VmView, ApiError>> {
+        self.vms.set_nic_guard(name, mac, request)
+    }
+
+    fn guard(&self) -> impl Future<Output = Result<GuardView, ApiError>> {
+        self.vms.guard()
+    }
+
+    fn decide_guards(&self, request: DecideGuards) -> impl Future<Output = Result<GuardView, ApiError>> {
+        self.vms.decide_guards(request)
+    }
+
+    fn reserve_ips(&self, request: ReservedIps) -> impl Future<Output = Result<GuardView, ApiError>> {
+        self.vms.reserve_ips(request)
+    }
+
+    fn release_ips(&self, request: ReservedIps) -> impl Future<Output = Result<GuardView, ApiError>> {
+        self.vms.release_ips(request)
     }
 
     fn insert_iso(&self, name: &str, request: InsertIso) -> impl Future<Output = Result<VmView, ApiError>> {

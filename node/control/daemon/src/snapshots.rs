@@ -318,7 +318,7 @@ impl SnapshotService {
     /// The same VM with the cloned disks and new MAC addresses.
     pub(crate) fn clone_spec(&self, vm: &Vm, name: &str, volumes: &BTreeMap<VolumeId, VolumeId>) -> VmSpec {
         let disk = |disk: &AttachedDisk| Some(AttachedDisk { volume: *volumes.get(&disk.volume)?, ..disk.clone() });
-        let nics: Vec<Nic> = vm.spec.nics.iter().map(|nic| Nic { mac: self.vms.new_mac(), ..nic.clone() }).collect();
+        let nics: Vec<Nic> = vm.spec.nics.iter().map(|nic| self.vms.cloned_nic(nic)).collect();
 
         // The guest names its NICs after their ports.
         let old_and_new = vm.spec.nics.iter().zip(&nics);

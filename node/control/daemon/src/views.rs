@@ -26,7 +26,10 @@ use pollux_wire::limits::PAGE_BYTES;
 
 use crate::{
     peers::rpc::VmRuntimeStatus,
-    vms::spec_conversions::{self, affinity_rules, nic_view, spec_to_api, vm_name},
+    vms::{
+        nic_conversions::nic_view,
+        spec_conversions::{self, affinity_rules, spec_to_api, vm_name},
+    },
 };
 
 /// The sources of a view.
@@ -177,12 +180,13 @@ impl ApiViewBuilder<'_> {
             trouble: status.trouble,
             unsaved: status.unsaved,
             cut_off: status.cut_off,
+            guard_drops: status.guard_drops,
             addresses: status.addresses,
             agent_silent_since: status.agent_silent_since,
             more_addresses: status.more_addresses,
             memory_mib: spec.memory_mib,
             vcpus: spec.vcpus,
-            nics: spec.nics.iter().map(nic_view).collect(),
+            nics: spec.nics.iter().map(|nic| nic_view(self.state, nic)).collect(),
             last_backup: last_backup_time(self.state, vm.id),
             disks: spec.data_disks().map(|disk| self.disk(vm, disk)).collect(),
             screen: spec.screen,

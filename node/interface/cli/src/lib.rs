@@ -29,6 +29,7 @@ mod events;
 mod exit;
 mod export;
 mod fullscreen_detection;
+mod guard;
 mod healing_table;
 mod image;
 mod in_process_commands;
@@ -195,6 +196,9 @@ enum CliCommand {
     /// Users: keys and roles for remote access.
     #[command(subcommand, arg_required_else_help = true, after_help = user::EXAMPLES)]
     User(user::UserSubcommand),
+    /// The guard, which keeps guests from posing as others on the network.
+    #[command(subcommand, arg_required_else_help = true, after_help = guard::EXAMPLES)]
+    Guard(guard::GuardSubcommand),
     /// Quotas on the VMs and volumes that have a tag.
     #[command(subcommand, arg_required_else_help = true, after_help = quota::EXAMPLES)]
     Quota(quota::QuotaSubcommand),
@@ -334,6 +338,7 @@ async fn dispatch(cli: Cli, daemon: &'static dyn InProcessDaemonCommands) -> Res
         CliCommand::Snapshot(verb) => snapshot::run(&context, verb).await,
         CliCommand::Backup(verb) => Box::pin(backup::run(&context, verb)).await,
         CliCommand::Repo(verb) => Box::pin(repo::run(&context, verb)).await,
+        CliCommand::Guard(verb) => Box::pin(guard::run(&context, verb)).await,
         CliCommand::Quota(verb) => Box::pin(quota::run(&context, verb)).await,
         CliCommand::Sso(verb) => Box::pin(sso::run(&context, verb)).await,
         CliCommand::User(verb) => Box::pin(user::run(&context, verb)).await,

@@ -85,8 +85,8 @@ pub(crate) async fn run(context: &CliContext, verb: SsoSubcommand) -> Result<(),
     let client = &context.client;
     let settings = match verb {
         SsoSubcommand::Set(arguments) => client.set_provider(&arguments.into_request()?).await?,
-        SsoSubcommand::Grant { group, role, limits: RoleLimitArgs { tags, networks } } => {
-            client.grant_group_role(&GrantGroupRole { group, role: role.into(), tags, networks }).await?
+        SsoSubcommand::Grant { group, role, limits: RoleLimitArgs { tags, networks, all_networks } } => {
+            client.grant_group_role(&GrantGroupRole { group, role: role.into(), tags, networks, all_networks }).await?
         }
         SsoSubcommand::Revoke { group } => client.revoke_group_role(&RevokeGroupRole { group }).await?,
         SsoSubcommand::Show => client.single_sign_on().await?,

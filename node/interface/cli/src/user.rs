@@ -58,6 +58,9 @@ pub(crate) struct RoleLimitArgs {
     /// Allow NICs only on this network, such as `br0` or `br0,vlan=20-29`; repeatable.
     #[arg(long = "net", value_name = "BRIDGE[,vlan=IDS]")]
     pub(crate) networks: Vec<String>,
+    /// Allow NICs on every network. An operator or admin with --tag needs either this or --net.
+    #[arg(long, conflicts_with = "networks")]
+    pub(crate) all_networks: bool,
 }
 
 /// User commands.
@@ -90,9 +93,6 @@ pub(crate) enum UserSubcommand {
         /// Lift the limit to tags.
         #[arg(long, conflicts_with = "tags")]
         all_vms: bool,
-        /// Lift the limit to networks.
-        #[arg(long, conflicts_with = "networks")]
-        all_networks: bool,
     },
     /// Replace a user's key and print the new one. The old key and its sessions are revoked.
     Key {
@@ -116,15 +116,16 @@ pub(crate) async fn run(context: &CliContext, verb: UserSubcommand) -> Result<()
     let client = &context.client;
     let format = context.format;
     match verb {
-        UserSubcommand::Add { name, role, limits: RoleLimitArgs { tags, networks } } => {
-            show_key(context, &client.add_user(&AddUser { name, role: role.into(), tags, networks }).await?).await
+        UserSubcommand::Add { name, role, limits: RoleLimitArgs { tags, networks, all_networks } } => {
+            let request = AddUser { name, role: role.into(), tags, networks, all_networks };
+            show_key(context, &client.add_user(&request).await?).await
         }
         UserSubcommand::Key { name } => show_key(context, &client.replace_key(&name).await?).await,
         UserSubcommand::List => show(format, &client.users().await?, |users| user_table(users)),
-        UserSubcommand::Set { name, role, limits, all_vms, all_networks } => {
+        UserSubcommand::Set { name, role, limits, all_vms } => {
             let changed = |new: Vec<String>, lifted: bool| (lifted || !new.is_empty()).then_some(new);
             let tags = changed(limits.tags, all_vms);
-            let networks = changed(limits.networks, all_networks);
+            let networks = changed(limits.networks, limits.all_networks);
             let user = client.set_user(&name, &SetUserRole { role: role.map(Into::into), tags, networks }).await?;
             show(format, &user, |user| format!("user {name} is {} now\n", rights_of(user)))
         }
@@ -150,7 +151,9 @@ pub(crate) async fn run(context: &CliContext, verb: UserSubcommand) -> Result<()
 fn user_table(users: &[UserView]) -> String {
     let row = |user: &UserView| {
         let since = if user.single_sign_on { "single sign-on".to_owned() } else { format_time(user.key_since) };
-        [user.name.clone(), user.role.to_string(), since, user.tags.join(","), user.networks.join(" ")]
+        let has_all_networks = user.is_limited() && user.networks.is_empty();
+        let networks = if has_all_networks { "all".to_owned() } else { user.networks.join(" ") };
+        [user.name.clone(), user.role.to_string(), since, user.tags.join(","), networks]
     };
     table(["USER", "ROLE", "KEY SINCE", "TAGS", "NETWORKS"], &[], users.iter().map(row))
 }

@@ -4,6 +4,7 @@
 
 pub mod access;
 pub mod backup;
+pub mod guard;
 pub mod natural_order;
 pub mod operation;
 pub mod units;

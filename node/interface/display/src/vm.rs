@@ -271,13 +271,14 @@ pub fn describe_limits(limits: &pollux_api::VmLimits) -> String {
     all.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
-/// A NIC's address, bridge, VLANs and MTU.
+/// A NIC's address, bridge, VLANs, MTU and guard.
 #[must_use]
-pub fn describe_nic(NicView { mac, bridge, mtu, vlan, trunk, model }: &NicView) -> String {
+pub fn describe_nic(NicView { mac, bridge, mtu, vlan, trunk, model, guard }: &NicView) -> String {
     let bridge = bridge_and_vlans(bridge, *vlan, trunk.as_deref());
     let mtu = if *mtu == DEFAULT_MTU { String::new() } else { format!(", MTU {mtu}") };
     let model = if *model == pollux_api::NicModel::E1000e { ", e1000e" } else { "" };
-    format!("{mac} on {bridge}{mtu}{model}")
+    let guard = guard.as_ref().map(crate::guard::settings).unwrap_or_default();
+    format!("{mac} on {bridge}{mtu}{model}{guard}")
 }
 
 /// A NIC that does not exist yet.
@@ -304,7 +305,7 @@ pub fn nvram_label(vm: &VmView) -> &'static str {
 /// A NIC's bridge and VLANs.
 #[must_use]
 pub fn bridge_and_vlans(bridge: &str, vlan: Option<u16>, trunk: Option<&str>) -> String {
-    let vlan = vlan.map(|vlan| format!(" in VLAN {vlan}")).unwrap_or_default();
-    let trunk = trunk.map(|trunk| format!(" with trunk {trunk}")).unwrap_or_default();
+    let vlan = vlan.filter(|vlan| *vlan != 0).map(|vlan| format!(" in VLAN {vlan}")).unwrap_or_default();
+    let trunk = trunk.filter(|trunk| !trunk.is_empty()).map(|trunk| format!(" with trunk {trunk}")).unwrap_or_default();
     format!("{bridge}{vlan}{trunk}")
 }

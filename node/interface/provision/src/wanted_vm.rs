@@ -4,10 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pollux_api::{
-    ApiError, CloudInit, CreateVm, DiskBus, Firmware, GuestWatchdogAction, ImageView, NicModel, PartialVm, VmFromImage,
-    VmSettings, VmView, unless_default, vm_file::VmSpecFile,
+    ApiError, CloudInit, CreateNic, CreateVm, DiskBus, Firmware, GuestWatchdogAction, ImageView, PartialVm,
+    VmFromImage, VmSettings, VmView, unless_default, vm_file::VmSpecFile,
 };
-use pollux_state::{limits::NIC_MTU_DEFAULT, own_volumes::is_named_after, vlan::VlanTrunk};
+use pollux_state::{
+    limits::NIC_MTU_DEFAULT,
+    nic_guard::{Allowance, format_ip, parse_ip},
+    own_volumes::is_named_after,
+    vlan::VlanTrunk,
+};
 use serde_json::{Map, Value};
 
 use crate::resources::{Site, VmResource};
@@ -103,10 +108,7 @@ impl VmResource {
         let file: VmSpecFile =
             serde_json::from_value(merged.into()).map_err(|error| ApiError::internal(error.to_string()))?;
         let mut vm = CreateVm::from(file);
-        for (nic, old) in vm.nics.iter_mut().zip(&current.nics) {
-            nic.model = nic.model.or(old.model);
-            nic.mtu = nic.mtu.or(old.mtu);
-        }
+        vm.nics = CreateNic::changed_from(vm.nics, &current.nics);
         if self.implies_uefi() {
             vm.firmware = Firmware::Uefi;
         }
@@ -247,6 +249,7 @@ fn keep_buses_of_added_disks(wanted: &mut CreateVm, declared: Option<u8>, templa
 
 /// Fills in the defaults, and what the cluster has chosen, so that an unchanged VM equals its current definition.
 fn resolve(mut vm: CreateVm, current: &CreateVm) -> CreateVm {
+    vm.nics = CreateNic::defined_over(vm.nics, &current.nics);
     for (index, nic) in vm.nics.iter_mut().enumerate() {
         nic.mac = match &nic.mac {
             Some(mac) => Some(mac.to_lowercase()),
@@ -256,11 +259,25 @@ fn resolve(mut vm: CreateVm, current: &CreateVm) -> CreateVm {
         if let Some(Ok(trunk)) = nic.trunk.as_deref().map(str::parse::<VlanTrunk>) {
             nic.trunk = Some(trunk.to_string());
         }
-        nic.model.take_if(|model| *model == NicModel::Virtio);
+        normalize(&mut nic.allow, str::parse, |allowance: Allowance| allowance.to_string());
+        normalize(&mut nic.ips, parse_ip, format_ip);
+    }
+    if vm.nics != current.nics {
+        // The daemon would take what they omit from the current NICs once more.
+        vm.nics.iter_mut().for_each(|nic| nic.name_guard_defaults(&current.nics));
     }
     let sorted_tags: BTreeSet<_> = vm.tags.iter().map(|tag| tag.to_lowercase()).collect();
     vm.tags = sorted_tags.into_iter().collect();
     vm.resolved_for(current)
+}
+
+/// Sorts and spells a list as the cluster does. An invalid one stays, for the daemon to refuse.
+fn normalize<T: Ord, E>(list: &mut Option<Vec<String>>, parse: fn(&str) -> Result<T, E>, format: fn(T) -> String) {
+    if let Some(texts) = list
+        && let Ok(items) = texts.iter().map(|text| parse(text)).collect::<Result<BTreeSet<T>, E>>()
+    {
+        *texts = items.into_iter().map(format).collect();
+    }
 }
 
 #[cfg(test)]

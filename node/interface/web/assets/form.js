@@ -42,7 +42,7 @@ function emptied(field) {
   const { flag, kind, ifEmptied } = field.dataset;
   if (ifEmptied === "") return [""];
   if (kind === "words") return [ifEmptied ?? "", []];
-  return kind === "limit" ? [ifEmptied ?? `${flag}none`, 0] : [`${flag}''`, ""];
+  return kind === "limit" ? [ifEmptied ?? `${flag}none`, 0] : [ifEmptied ?? `${flag}''`, ""];
 }
 
 /** The words and the value of a field that is not empty. */

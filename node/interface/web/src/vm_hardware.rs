@@ -95,7 +95,7 @@ fn nics(ctx: PageRenderContext<'_>, vm: &VmView, next: &[CreateNic]) -> Markup {
     let row = |nic: &NicView| {
         let index = next.iter().position(|next| next.mac.as_ref() == Some(&nic.mac));
         let edit = index.map(|index| devices::edit_nic(&ctx, vm, next, index));
-        let actions = edit.into_iter().chain([devices::remove_nic(vm, nic)]);
+        let actions = edit.into_iter().chain(devices::set_guard(vm, nic)).chain([devices::remove_nic(vm, nic)]);
         (format!("card-{}", nic.mac), [html! { (describe_nic(nic)) }, buttons(ctx, actions)])
     };
     table(["NIC", ""], vm.nics.iter().map(row), "None: the guest has no network.")

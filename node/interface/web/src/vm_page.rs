@@ -5,7 +5,10 @@ use pollux_api::{
     CreateVm, Desired, HealingTaskView, OperationKind, OperationView, SnapshotView, UserRole, VmOwnershipPhaseView,
     VmView,
 };
-use pollux_display::vm::{status_reason, time_in_state, volumes};
+use pollux_display::{
+    guard::describe_drop,
+    vm::{status_reason, time_in_state, volumes},
+};
 
 use crate::{
     action_dialog::buttons,
@@ -62,6 +65,9 @@ pub(crate) fn page(ctx: PageRenderContext<'_>, vm: &VmView, next: Option<&Create
         }
         @if ctx.has_role(UserRole::Operator) { (console_panel(ctx, vm)) }
         // Below the screen, which must not move under the pointer.
+        @for drop in &vm.guard_drops {
+            p.banner.warning { "The guard of " (describe_drop(drop, ctx.now)) ". To do: " (prose(&drop.todo)) }
+        }
         (tables::active_operations(ctx, is_about_vm))
         (tables::running_transfers(&ctx, |transfer| transfer.original.as_ref() == Some(&vm.name)))
         (tables::pending_healing(&ctx, |task| task.vm.as_ref() == Some(&vm.name)))

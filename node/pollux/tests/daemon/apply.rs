@@ -30,14 +30,14 @@ place.apart-from = ["web"]
 "#;
 
 impl TestCluster {
-    fn apply(&self, site: &str, flags: &str) -> CliOutput {
+    pub(crate) fn apply(&self, site: &str, flags: &str) -> CliOutput {
         fs::write(self.dir().join("site.toml"), site).unwrap();
         self.run(&format!("apply -f {}/site.toml {flags}", self.dir().display()))
     }
 
     /// The steps as `create vm web`.
     #[track_caller]
-    fn steps(&self, site: &str, flags: &str) -> Vec<String> {
+    pub(crate) fn steps(&self, site: &str, flags: &str) -> Vec<String> {
         let steps: Vec<serde_json::Value> = self.apply(site, &format!("{flags} -o json")).success().json();
         steps.iter().map(|step| ["action", "kind", "name"].map(|key| step[key].as_str().unwrap()).join(" ")).collect()
     }
@@ -205,7 +205,7 @@ fn a_renamed_vm_keeps_its_own_disks() {
 #[test]
 fn new_vms_must_fit_a_quota_together() {
     let cluster = TestCluster::with_pool();
-    let ann = cluster.add_user("ann", "admin --tag shop");
+    let ann = cluster.add_user("ann", "admin --tag shop --all-networks");
     cluster.run("quota set shop --vcpus 3").success();
     let apply = |count: u32| {
         let vm = |number| {

@@ -36,6 +36,7 @@ fn vms_are_cloned_from_an_image_in_any_pool_and_outlive_it() {
     let web = cluster.volume_content("web");
     assert!(web.len() == 8 * MIB && web.starts_with(&content) && cluster.volume_content("db") == content);
     assert!(String::from_utf8_lossy(&cluster.volume_content("web-seed")).contains("192.0.2.20/24"));
+    assert_eq!(cluster.json("vm show web")["nics"][0]["guard"]["ips"], serde_json::json!(["192.0.2.20"]));
     assert_eq!(cluster.names("volume list"), ["db", "db-seed", "web", "web-seed", "www"]);
 }
 

@@ -130,7 +130,7 @@ fn no_route_shows_or_changes_what_lacks_the_tag() {
     let (mount, cluster, ids) = two_teams();
     let _mount = mount;
     let root = cluster.add_user("root", "admin");
-    let ann = cluster.add_user("ann", "admin --tag shop");
+    let ann = cluster.add_user("ann", "admin --tag shop --all-networks");
     let hidden_state = || {
         let lists = ["vm list", "volume list", "snapshot list", "backup list"].map(|list| cluster.json(list));
         let is_hidden = |object: &&Value| object.to_string().contains(HIDDEN);
@@ -245,7 +245,7 @@ fn a_team_runs_its_own_vms_on_its_own_networks() {
 fn a_quota_binds_users_but_not_admins() {
     let (mount, cluster, _) = two_teams();
     let _mount = mount;
-    let ann = cluster.add_user("ann", "admin --tag shop");
+    let ann = cluster.add_user("ann", "admin --tag shop --all-networks");
     cluster.run("quota set hr --vcpus 1").success();
     cluster.run("quota set Shop --vcpus 3 --memory 1G --storage 8M").success();
     cluster.run("quota set shop --iops 500 --cpu-weight 100 --priority normal").success();
@@ -303,7 +303,7 @@ fn a_job_protects_its_backups_from_a_teams_admin() {
     let cluster = TestCluster::with_pool();
     cluster.add_vault("");
     cluster.vm_with_disk("web", "--tag shop");
-    let ann = cluster.add_user("ann", "admin --tag shop");
+    let ann = cluster.add_user("ann", "admin --tag shop --all-networks");
     cluster.run("backup job create nightly --vms all --at 02:00 --keep 9").success();
     for _ in 0..2 {
         cluster.run("backup job run nightly").success();

@@ -38,6 +38,7 @@ mod mass_failure;
 mod memory_budget;
 mod migration_queueing;
 mod missing_address;
+mod nics;
 mod notifications;
 mod pool_space;
 mod private_access;

@@ -38,7 +38,7 @@ fn groups_of_the_provider_get_their_roles() {
     set(&format!("--ca-file {dir}/provider.pem --scopes profile,groups")).success();
     let again = cluster.json(&format!("sso set https://{address} --client-id pollux"));
     assert_eq!(again["provider"]["scopes"], serde_json::json!(["profile", "groups"]));
-    cluster.run("sso grant shop-team --role operator --tag shop").success();
+    cluster.run("sso grant shop-team --role operator --tag shop --all-networks").success();
     cluster.run("sso grant staff --role viewer").success();
     assert!(!cluster.json("sso show").to_string().contains("p@ss"));
 

@@ -26,7 +26,13 @@ pub(super) async fn reads(cluster: &LargeCluster<'_>, runs: u32) -> Result<Vec<F
     let node = if leader == "n2" { "n3" } else { "n2" };
     let host = cluster.lab.host(node)?;
     let api = cluster.api(node)?;
-    let user = AddUser { name: "bench".into(), role: UserRole::Operator, tags: Vec::new(), networks: Vec::new() };
+    let user = AddUser {
+        name: "bench".into(),
+        role: UserRole::Operator,
+        tags: Vec::new(),
+        networks: Vec::new(),
+        all_networks: false,
+    };
     let key = api.add_user(&user).await?.key;
     let url = retry("the web UI", async || {
         let port = api.access().await?.ports.into_iter().find(|port| port.node == node);

@@ -13,6 +13,7 @@ use pollux_api::{
 use pollux_state::{
     id::{MacAddr, VolumeId},
     limits::NIC_MTU_DEFAULT,
+    nic_guard::{NicGuard, parse_ip},
     vm::{AttachedDisk, Nic, VmSpec},
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -49,6 +50,11 @@ fn check_create_vm(request: CreateVm) {
             trunk,
             disconnected: false,
             model: Default::default(),
+            guard: Box::new(NicGuard {
+                allow: nic.allow.iter().flatten().map(|allowance| allowance.parse().ok()).collect::<Option<_>>()?,
+                ips: nic.ips.iter().flatten().map(|ip| parse_ip(ip).ok()).collect::<Option<_>>()?,
+                ..NicGuard::ON
+            }),
         })
     };
     let memory_mib = request.memory_mib();

@@ -2,4 +2,5 @@
 
 pub(crate) fn run(bytes: &[u8]) {
     pollux_net::fuzzing::frames(bytes);
+    pollux_net::fuzzing::guarded_frames(bytes);
 }

@@ -182,6 +182,7 @@ async fn serve(
     let storage = Arc::new(SimDaemonStorage::new(host.clone(), consensus.clone(), endpoint.clone(), rng.bits()));
     let machines = Arc::new(SimQemuLauncher::new(me, storage.clone(), vm_tasks.clone(), rng.bits()));
     let vms = VmActorRegistry::start(VmActorSharedContext {
+        guard_context: pollux_agent::GuardContextCache::default(),
         me,
         launcher: machines.clone(),
         log: Arc::new(SimRaftLogAdapter::new(consensus.clone(), host.clone())),

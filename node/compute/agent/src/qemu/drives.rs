@@ -34,7 +34,7 @@ use pollux_volume::{
     DriveHandle, DriveStats, NvramSaveObserver, QemuFacingDrive, TpmSaver, VolumeHandle, VolumeHandover, VolumeProvider,
 };
 use pollux_wire::{cbor_record, limits::EncodedSizeLimit};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::{
     net,
     sync::{Mutex, Notify, mpsc, oneshot, watch},
@@ -46,6 +46,7 @@ use super::{
     super::hypervisor_traits::{GuestInitialState, GuestLaunchRequest},
     error_context,
     firmware::UefiImages,
+    nics::InnerMacsByNic,
     tpm::TpmVolume,
 };
 use secondary_replicas::{LockstepSecondaryReplicas, VolumeReplicas};
@@ -819,11 +820,47 @@ pub(super) fn unpack(packed: &[u8]) -> Option<(&[u8], &[u8])> {
     rest.split_at_checked(u32::from_be_bytes(*header_length) as usize)
 }
 
+/// The header of a device state.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct StateHeader {
+    volumes: Vec<VolumeHandover>,
+    inner_macs: InnerMacsByNic,
+}
+
+impl StateHeader {
+    /// Without inner addresses it is the bare list of volumes, which every version reads.
+    fn pack(&self, devices: &Bytes) -> GuestResult<Bytes> {
+        if self.inner_macs.is_empty() { pack(&self.volumes, devices) } else { pack(self, devices) }
+    }
+
+    fn unpack(packed: &Bytes) -> GuestResult<(Self, Bytes)> {
+        let (head, devices) = unpack(packed).ok_or_else(truncated_state)?;
+        let header = match cbor_record::decode(head, EncodedSizeLimit::State) {
+            Ok(volumes) => Self { volumes, ..Self::default() },
+            Err(_) => cbor_record::decode(head, EncodedSizeLimit::State)
+                .map_err(error_context("its disk handover records"))?,
+        };
+        Ok((header, packed.slice_ref(devices)))
+    }
+}
+
 fn split_handovers(packed: &Bytes) -> GuestResult<(Vec<VolumeHandover>, Bytes)> {
-    let (head, state) = unpack(packed).ok_or_else(truncated_state)?;
-    let handovers =
-        cbor_record::decode(head, EncodedSizeLimit::State).map_err(error_context("its disk handover records"))?;
-    Ok((handovers, packed.slice_ref(state)))
+    StateHeader::unpack(packed).map(|(header, devices)| (header.volumes, devices))
+}
+
+/// The MAC addresses behind the guest's NICs.
+pub(super) fn inner_macs(packed: &Bytes) -> GuestResult<InnerMacsByNic> {
+    StateHeader::unpack(packed).map(|(header, _)| header.inner_macs)
+}
+
+/// Adds them to a state. Most guests have none, and are spared the copy.
+pub(super) fn with_inner_macs(packed: Bytes, inner_macs: InnerMacsByNic) -> GuestResult<Bytes> {
+    if inner_macs.is_empty() {
+        return Ok(packed);
+    }
+    let (header, devices) = StateHeader::unpack(&packed)?;
+    StateHeader { inner_macs, ..header }.pack(&devices)
 }
 
 /// The device state alone.
@@ -834,9 +871,9 @@ pub(super) fn device_state(packed: &Bytes) -> GuestResult<Bytes> {
 /// Adapts the state for an owner later than intended, which follows on the volumes' `current` generations. Call this
 /// only if nobody wrote in between.
 pub(super) fn reseal_state(packed: &Bytes, current: impl Fn(VolumeId) -> Option<Generation>) -> GuestResult<Bytes> {
-    let (handovers, state) = split_handovers(packed)?;
-    let advanced = advance_handovers(handovers, |volume, old| volume.and_then(&current).unwrap_or(old));
-    pack(&advanced, &state)
+    let (header, devices) = StateHeader::unpack(packed)?;
+    let volumes = advance_handovers(header.volumes, |volume, old| volume.and_then(&current).unwrap_or(old));
+    StateHeader { volumes, ..header }.pack(&devices)
 }
 
 /// The same for handover records alone: a seal, for example, is valid only for the next generation. `current` maps a

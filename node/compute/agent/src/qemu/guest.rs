@@ -24,7 +24,7 @@ use nix::{time::ClockId, unistd::Pid};
 use parking_lot::{Mutex as SyncMutex, MutexGuard};
 use pollux_cgroup::VmCgroup;
 use pollux_memory::GuestMemory;
-use pollux_net::KernelNicFence;
+use pollux_net::{KernelNicFence, ViolationRecord};
 use pollux_qemu::{GuestAgent, QemuMachine, QemuMachineStatus, QmpError, VcpuStats, VncConnection};
 use pollux_replication::{
     EpochHistory, EpochStats, GuestResult, MemoryVerifyProgress, ReplicableGuest, ReplicatedGuestError,
@@ -32,7 +32,7 @@ use pollux_replication::{
 };
 use pollux_state::{
     id::{Generation, MacAddr, VmId, VolumeId},
-    vm::{HotpluggableDevice, VmSpec},
+    vm::{HotpluggableDevice, Nic, VmSpec},
     vm_limits::VmLimits,
 };
 use pollux_vm::VmEffectTicket;
@@ -50,7 +50,7 @@ use super::{
     GuestLaunchRequest, MachineSupervision, QemuMachineFactory, blocking, destroy_cgroup,
     dirty_tracking::SharedDirtyTracker,
     driver_init_wait::GuestDriverInitTracker,
-    drives::GuestDrives,
+    drives::{self, GuestDrives},
     error_context,
     guest_agent_monitor::GuestAgentMonitor,
     nics::{GuestNics, NicPort},
@@ -60,6 +60,7 @@ use super::{
     video_memory_copy::{self, VideoMemoryCopy},
     zero_memory,
 };
+use crate::guard_context::GuardContext;
 
 /// Expected maximum time until a killed QEMU is gone, in milliseconds. If the kernel cannot end it, the wait continues,
 /// with a log line at this interval.
@@ -168,7 +169,7 @@ impl QemuGuest {
             has_screen: request.spec.screen,
             trial: DeviceStateTrialLoader::new(factory.clone(), request),
             factory,
-            nics: GuestNics::new(machine.name(), ports),
+            nics: GuestNics::new(request, ports),
             machine,
             memory,
             cgroup,
@@ -452,6 +453,7 @@ impl Guest for QemuGuest {
     }
 
     async fn load(&self, state: Bytes) -> GuestResult<()> {
+        self.nics.restore_inner_macs(&drives::inner_macs(&state)?);
         let state = self.drives.receive(state)?;
         self.before_loading().await;
         let state = if self.has_screen { video_memory_copy::append_to_state(state, &self.memory) } else { state };
@@ -645,6 +647,14 @@ impl Guest for QemuGuest {
 
     fn disconnected_nics(&self) -> Vec<(MacAddr, String)> {
         self.nics.problems()
+    }
+
+    fn set_guards(&self, nics: &[Nic], context: GuardContext) {
+        self.nics.set_guards(nics, context);
+    }
+
+    fn guard_violations(&self) -> Vec<(MacAddr, ViolationRecord)> {
+        self.nics.guard_violations()
     }
 
     async fn usage(&self) -> Option<GuestResourceUsage> {

@@ -8,8 +8,9 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex as SyncMutex;
 use pollux_failpoints::safeguard_switches::{self, DisableableSafeguard};
 use pollux_net::{
-    FrameCounters, KernelNicFence, NicBandwidthLimit, NicPortConfig, NicPortHandle, NicPortQemuEndpoint, NicPortTask,
-    PortGateOpenError, SendPermitExpired, Tap, rtnl_lock_offload, tap_name,
+    FrameCounters, GuardRules, InnerMac, InnerMacs, KernelNicFence, NicBandwidthLimit, NicPortConfig, NicPortHandle,
+    NicPortQemuEndpoint, NicPortTask, PortGateOpenError, PortGuard, SendPermitExpired, Tap, ViolationRecord,
+    rtnl_lock_offload, tap_name,
 };
 use pollux_qemu::NicTapFd;
 use pollux_replication::GuestResult;
@@ -24,9 +25,13 @@ use tokio::{
 };
 
 use super::{QemuMachineFactory, error_context};
+use crate::{guard_context::GuardContext, hypervisor_traits::GuestLaunchRequest};
 
 /// A NIC's MAC address and port.
 pub(super) type NicPort = (MacAddr, NicPortHandle);
+
+/// The MAC addresses behind each NIC that has any.
+pub(super) type InnerMacsByNic = Vec<(MacAddr, Vec<InnerMac>)>;
 
 type FenceResult = Result<(), SendPermitExpired>;
 
@@ -43,6 +48,23 @@ pub(super) struct GuestNics {
     /// Lock order: `ports`, then this.
     monitors: SyncMutex<Vec<NicMonitor>>,
     limit: NicBandwidthLimit,
+    /// Lock order: this, then `monitors`.
+    guards: SyncMutex<GuardSettings>,
+}
+
+/// What the rules of the guards were last derived from.
+struct GuardSettings {
+    nics: Vec<Nic>,
+    context: GuardContext,
+}
+
+impl GuardSettings {
+    /// A NIC that is no longer listed keeps its rules until its port is gone.
+    fn apply_to(&self, monitor: &NicMonitor) {
+        if let Some(nic) = self.nics.iter().find(|nic| nic.mac == monitor.mac) {
+            monitor.guard.set_rules(self.context.rules(nic, &self.nics));
+        }
+    }
 }
 
 /// The parts of a NIC's port that work without its task.
@@ -51,11 +73,19 @@ struct NicMonitor {
     /// Its verdict on the age of a reply lets a guest send, and extends its lease (safety rules 5 and 7).
     fence: Option<KernelNicFence>,
     held_bytes: watch::Receiver<u64>,
+    guard: PortGuard,
+    inner_macs: InnerMacs,
 }
 
 impl NicMonitor {
     fn of((mac, port): &NicPort) -> Self {
-        Self { mac: *mac, fence: port.kernel_fence(), held_bytes: port.held() }
+        Self {
+            mac: *mac,
+            fence: port.kernel_fence(),
+            held_bytes: port.held(),
+            guard: port.guard().clone(),
+            inner_macs: port.inner_macs().clone(),
+        }
     }
 }
 
@@ -78,14 +108,54 @@ impl NicSettingsForHotplug {
 }
 
 impl GuestNics {
-    pub(super) fn new(vm: &str, ports: Vec<NicPort>) -> Self {
+    pub(super) fn new(request: &GuestLaunchRequest, ports: Vec<NicPort>) -> Self {
         let monitors = ports.iter().map(NicMonitor::of).collect();
         Self {
-            vm: vm.to_owned(),
+            vm: request.spec.name.clone(),
             monitors: SyncMutex::new(monitors),
             ports: RwLock::new(ports),
             settings: SyncMutex::default(),
             limit: NicBandwidthLimit::default(),
+            guards: SyncMutex::new(GuardSettings {
+                nics: request.spec.nics.clone(),
+                context: request.guard_context.clone(),
+            }),
+        }
+    }
+
+    /// Changes the guards of these NICs, from their next frame on.
+    pub(super) fn set_guards(&self, nics: &[Nic], context: GuardContext) {
+        let mut guards = self.guards.lock();
+        if guards.nics != nics || guards.context != context {
+            *guards = GuardSettings { nics: nics.to_vec(), context };
+            self.monitors.lock().iter().for_each(|monitor| guards.apply_to(monitor));
+        }
+    }
+
+    /// The rules for a NIC that is about to be added, and is one of `nics`.
+    pub(super) fn guard_rules(&self, nic: &Nic, nics: &[Nic]) -> GuardRules {
+        self.guards.lock().context.rules(nic, nics)
+    }
+
+    pub(super) fn guard_violations(&self) -> Vec<(MacAddr, ViolationRecord)> {
+        let monitors = self.monitors.lock();
+        monitors.iter().flat_map(|nic| nic.guard.records().into_iter().map(|record| (nic.mac, record))).collect()
+    }
+
+    /// The addresses to send with the device state: none while another node could not read them.
+    pub(super) fn inner_macs(&self) -> InnerMacsByNic {
+        if !self.guards.lock().context.shares_inner_macs {
+            return Vec::new();
+        }
+        let monitors = self.monitors.lock();
+        monitors.iter().map(|nic| (nic.mac, nic.inner_macs.list())).filter(|(_, inner)| !inner.is_empty()).collect()
+    }
+
+    /// Takes over the addresses that came with a device state.
+    pub(super) fn restore_inner_macs(&self, by_nic: &InnerMacsByNic) {
+        let monitors = self.monitors.lock();
+        for nic in &*monitors {
+            nic.inner_macs.restore(by_nic.iter().find(|(mac, _)| *mac == nic.mac).map_or(&[], |(_, inner)| inner));
         }
     }
 
@@ -250,7 +320,7 @@ impl GuestNics {
     pub(super) async fn announce(&self) {
         let ports = self.ports.read().await;
         for (mac, port) in &*ports {
-            if let Err(error) = port.announce(*mac).await {
+            if let Err(error) = port.announce().await {
                 tracing::warn!(%mac, %error, "cannot announce the guest's NIC");
             }
         }
@@ -292,7 +362,11 @@ impl GuestNics {
         }
 
         let nic = (mac, port);
-        self.monitors.lock().push(NicMonitor::of(&nic));
+        let monitor = NicMonitor::of(&nic);
+        // Its guard may have changed while its port was being created.
+        let guards = self.guards.lock();
+        guards.apply_to(&monitor);
+        self.monitors.lock().push(monitor);
         ports.push(nic);
     }
 
@@ -328,13 +402,14 @@ impl GuestNics {
 }
 
 impl QemuMachineFactory {
-    /// Creates a NIC with a closed gate, for a machine that runs at `generation`.
+    /// Creates a NIC with a closed gate and a guard, for a machine that runs at `generation`.
     pub(super) async fn create_nic(
         &self,
         vm: VmId,
         generation: Generation,
         (nic, slot): (&Nic, usize),
         offloads: bool,
+        rules: GuardRules,
     ) -> GuestResult<(NicPort, NicTapFd)> {
         let number = u8::try_from(slot).map_err(error_context("a NIC's index"))?;
         let (wire, nic_fd) = create_nic((nic, slot), offloads).await?;
@@ -348,7 +423,9 @@ impl QemuMachineFactory {
         let fence = KernelNicFence::install(&tap, fence_time(Duration::from_millis(FENCE_MS))).await;
         let fence = fence.map_err(error_context("a NIC"))?;
 
-        let config = NicPortConfig { vm, nic: number, generation };
+        let is_guard_late = safeguard_switches::is_off(DisableableSafeguard::GuardBeforeGate);
+        let guard = PortGuard::new(if is_guard_late { GuardRules::Off } else { rules });
+        let config = NicPortConfig { vm, nic: number, generation, mac: nic.mac, guard };
         let port = NicPortTask::start(config, wire, tap, Some(fence), &self.tasks);
         Ok(((nic.mac, port), nic_fd))
     }

@@ -17,7 +17,7 @@ use pollux_state::{
 };
 use tokio::sync::Semaphore;
 
-use super::users::{network_views, role_from_api, role_view, scope_from_api};
+use super::users::{chosen_scope, network_views, role_from_api, role_view};
 use crate::{host_secrets, services::AccessService};
 
 const DEFAULT_SCOPES: [&str; 3] = ["profile", "email", "groups"];
@@ -61,9 +61,10 @@ impl SingleSignOn for AccessService {
 
     async fn grant_group_role(
         &self,
-        GrantGroupRole { group, role, tags, networks }: GrantGroupRole,
+        GrantGroupRole { group, role, tags, networks, all_networks }: GrantGroupRole,
     ) -> Result<SingleSignOnView, ApiError> {
-        let group = Box::new(GroupRole { group, role: role_from_api(role), scope: scope_from_api(&tags, &networks)? });
+        let scope = chosen_scope(role, &tags, &networks, all_networks)?;
+        let group = Box::new(GroupRole { group, role: role_from_api(role), scope });
         self.change_single_sign_on(AccessCommand::SetGroupRole { group }).await
     }
 

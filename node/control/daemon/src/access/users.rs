@@ -36,7 +36,7 @@ pub(super) const fn role_view(role: AccessRole) -> UserRole {
 }
 
 /// Parses a user's limits. It keeps the order of the tags, since the first is the default.
-pub(super) fn scope_from_api(tags: &[String], networks: &[String]) -> Result<AccessScope, ApiError> {
+fn scope_from_api(tags: &[String], networks: &[String]) -> Result<AccessScope, ApiError> {
     let networks = networks
         .iter()
         .map(|network| network.trim().parse().map_err(|error: InvalidSetting| refusal_error(&error.into())));
@@ -44,6 +44,30 @@ pub(super) fn scope_from_api(tags: &[String], networks: &[String]) -> Result<Acc
         tags: tags.iter().map(|tag| tag.trim().to_lowercase()).collect(),
         networks: networks.collect::<Result<_, _>>()?,
     })
+}
+
+/// The scope of a new role. `all_networks` is the user's word that it needs no limit to networks.
+pub(super) fn chosen_scope(
+    role: UserRole,
+    tags: &[String],
+    networks: &[String],
+    all_networks: bool,
+) -> Result<AccessScope, ApiError> {
+    if all_networks && !networks.is_empty() {
+        return Err(ApiError::invalid("give either some networks or all networks, not both"));
+    }
+    if reaches_other_teams(role, tags, networks) && !all_networks {
+        let message = format!("an {role} who is limited to tags could still join the networks of other teams");
+        return Err(ApiError::invalid(message).hint(
+            "nothing was changed; name the role's networks, as in `--net br0,vlan=20`, or allow all with `--all-networks`",
+        ));
+    }
+    scope_from_api(tags, networks)
+}
+
+/// True for a role that belongs to a team, and can connect that team's VMs to any network.
+fn reaches_other_teams(role: UserRole, tags: &[String], networks: &[String]) -> bool {
+    role != UserRole::Viewer && !tags.is_empty() && networks.is_empty()
 }
 
 pub(super) fn network_views(scope: &AccessScope) -> Vec<String> {
@@ -93,8 +117,11 @@ impl Users for AccessService {
         Ok(self.cluster.applied().access.users.iter().map(view).collect())
     }
 
-    async fn add_user(&self, AddUser { name, role, tags, networks }: AddUser) -> Result<IssuedUserKeyView, ApiError> {
-        let scope = scope_from_api(&tags, &networks)?;
+    async fn add_user(
+        &self,
+        AddUser { name, role, tags, networks, all_networks }: AddUser,
+    ) -> Result<IssuedUserKeyView, ApiError> {
+        let scope = chosen_scope(role, &tags, &networks, all_networks)?;
         // The scope limits a user to some tags and networks. `None` means no limits.
         let scope = if scope.is_unlimited() { None } else { Some(Box::new(scope)) };
         self.issue_key(&name, |key| AccessCommand::AddUser {
@@ -117,8 +144,12 @@ impl Users for AccessService {
             return Err(ApiError::invalid("give `role`, `tags` or `networks`"));
         }
 
-        let scope = scope_from_api(&tags.unwrap_or(old.tags), &networks.unwrap_or(old.networks))?;
-        let role = role_from_api(role.unwrap_or(old.role));
+        // A user who has been given all networks keeps them.
+        let all_networks =
+            networks.as_ref().map_or_else(|| reaches_other_teams(old.role, &old.tags, &old.networks), Vec::is_empty);
+        let role = role.unwrap_or(old.role);
+        let scope = chosen_scope(role, &tags.unwrap_or(old.tags), &networks.unwrap_or(old.networks), all_networks)?;
+        let role = role_from_api(role);
         // `None` keeps the user's limits. The entry sets tags and networks together, so an omitted one is filled in
         // above.
         let scope = if changes_scope { Some(Box::new(scope)) } else { None };

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use pollux_api::{ApiError, CreateVm, ErrorCode, vm_file::VmSpecFile};
+use pollux_api::{ApiError, CreateVm, ErrorCode, GuardMode, vm_file::VmSpecFile};
 use pollux_backup::{BackupContents, BackupFiles};
 use pollux_state::{
     ClusterState,
     backup::BackupIdentity,
+    feature_level::GUARDS_SINCE,
     smbios_uuid::SmbiosUuid,
     vm::{DiskRole, Vm, VmSpec},
     volume::Volume,
@@ -24,6 +25,8 @@ pub(super) struct Hardware {
     disk_ports: Vec<u8>,
     nic_ports: Vec<u8>,
     extra_disk_groups: u8,
+    /// False if the cluster had no guards, so that a NIC that names none was unguarded.
+    knows_guards: bool,
     /// The pools of each volume, as `NODE:POOL`.
     pub(super) pools: BTreeMap<String, Vec<String>>,
 }
@@ -61,6 +64,7 @@ pub(super) fn files(state: &ClusterState, vm: &Vm) -> Result<BackupFiles, ApiErr
         disk_ports: vm.spec.disk_slots().map(|(_, slot)| port(slot)).collect(),
         nic_ports: vm.spec.nic_slots().map(|(_, slot)| port(slot)).collect(),
         extra_disk_groups: vm.spec.ports.as_ref().map_or(0, |ports| ports.extra_disk_groups),
+        knows_guards: state.level >= GUARDS_SINCE,
         pools: volumes_of(state, vm).map(pools_of).collect(),
     };
 
@@ -82,11 +86,16 @@ impl Definition {
         let mut file = VmSpecFile::parse(&files.definition).map_err(|error| unreadable(&error))?;
         let hardware =
             if files.hardware.is_empty() { Ok(Hardware::default()) } else { serde_json::from_str(&files.hardware) };
+        let hardware: Hardware = hardware.map_err(|error| unreadable(&error))?;
+        if !hardware.knows_guards {
+            // Like any VM from before there were guards, it may be a router.
+            file.nic.iter_mut().for_each(|nic| nic.guard = Some(GuardMode::Count));
+        }
         Ok(Self {
             identity: BackupIdentity::parse(&info.vm_identity),
             serials: std::mem::take(&mut file.serials),
             vm: file.into(),
-            hardware: hardware.map_err(|error| unreadable(&error))?,
+            hardware,
         })
     }
 }

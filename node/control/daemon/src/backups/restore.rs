@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytesize::ByteSize;
 use pollux_api::{
-    ApiError, CreateVm, ErrorCode, PoolState, PoolView, Protection, RestoreBackup, RestoredVmView, SetVmAffinity,
+    ApiError, CreateVm, ErrorCode, GuardMode, PoolState, PoolView, Protection, RestoreBackup, RestoredVmView,
+    SetVmAffinity,
 };
 use pollux_backup::{BackupContents, DiskContents};
 use pollux_state::{
@@ -30,7 +31,7 @@ use crate::{
     vms::{
         clone_identity::{CloneIdentity, seed_candidates},
         create_vm::ValidatedNewVm,
-        device_resolution::parse_mac,
+        nic_conversions::{is_caller_limited, parse_mac},
     },
 };
 
@@ -140,7 +141,7 @@ impl BackupService {
     }
 
     /// Reserves the space of the restored volumes, and records the replicas that they could not get yet.
-    async fn provide_for(
+    pub(super) async fn provide_for(
         &self,
         disks: &[DiskContents],
         names: &[String],
@@ -203,7 +204,7 @@ impl BackupService {
             // A test was validated without NICs. It gets them disconnected, since it has the original's addresses.
             spec.nics.clear();
             for nic in &definition.vm.nics {
-                spec.nics.push(Nic { disconnected: true, ..self.vms.build_nic(nic.clone(), None)? });
+                spec.nics.push(Nic { disconnected: true, ..self.vms.build_nic(state, nic.clone())? });
             }
         }
         let create = BackupCommand::RestoreVm {
@@ -306,17 +307,16 @@ impl BackupService {
     }
 }
 
-/// The entries that create a volume for each disk of a backup. `names` and `pools` are in the order of the disks.
+/// The entries that create a volume for each disk of a backup. `names` and `replicas` are in the order of the disks.
 pub(super) fn volume_creations(
-    state: &ClusterState,
     repository: &BackupRepository,
     BackupContents { info, disks, .. }: &BackupContents,
     names: &[String],
-    pools: &[Vec<String>],
+    replicas: &[NewReplicas],
     restore_test: Option<BackupTaskId>,
-) -> Result<Vec<Command>, ApiError> {
+) -> Vec<Command> {
     let mut creations = Vec::new();
-    for ((disk, name), pools) in disks.iter().zip(names).zip(pools) {
+    for ((disk, name), replicas) in disks.iter().zip(names).zip(replicas) {
         let restore = VolumeRestore {
             repository: repository.id,
             backup: info.id,
@@ -325,11 +325,12 @@ pub(super) fn volume_creations(
             missing: disk.data.clone(),
             restore_test,
             failure: None,
+            is_halted: false,
         };
-        let pools = find_pool_ids(state, pools)?;
+        let pools = replicas.pools.clone();
         creations.push(BackupCommand::RestoreVolume { name: name.clone(), size: disk.size, pools, restore }.into());
     }
-    Ok(creations)
+    creations
 }
 
 /// The pools that each disk had when it was backed up. `None`: not all of them are ready in this cluster.
@@ -393,8 +394,19 @@ impl Definition {
         if request.new_identity {
             for nic in &mut vm.nics {
                 nic.mac = None;
+                nic.ips = None;
             }
             self.hardware.uuid = None;
+        }
+        if is_caller_limited() {
+            for nic in &mut vm.nics {
+                let had_exceptions = nic.allow.take().is_some() | (nic.guard.take() == Some(GuardMode::Off));
+                if had_exceptions && !is_test {
+                    let bridge = &nic.bridge;
+                    warnings
+                        .push(format!("its NIC on {bridge} is fully guarded; a user without limits can change that"));
+                }
+            }
         }
         if is_test {
             // The VM of a restore test is temporary, and its disks have a single replica.

@@ -161,8 +161,9 @@ fn view(state: &ClusterState, name: &str, image: &Image) -> ImageView {
     let pools = volumes.first().map(|first| pools_with(state, first)).unwrap_or_default();
     let template = image.template.as_ref().map(|template| {
         let settings = settings_to_api(state, &template.spec);
-        // Each VM from the template gets its own MAC addresses.
-        let nics = settings.nics.iter().map(|nic| CreateNic { mac: None, ..nic.clone() }).collect();
+        // Each VM from the template gets its own addresses, and is guarded like any new one.
+        let for_new_vm = |nic: &CreateNic| CreateNic { mac: None, ips: None, guard: None, ..nic.clone() };
+        let nics = settings.nics.iter().map(for_new_vm).collect();
         CreateVm { nics, tpm: Some(template.tpm), ..settings }
     });
     let is_iso = image.volumes.iter().any(|disk| matches!(disk.role, DiskRole::Iso(_)));

@@ -4,9 +4,9 @@ use pollux_api::{ApiError, CloudInit, CreateVm, Firmware, VmFromImage, VmPlan, V
 use pollux_cloud_init::{
     cidata::DISK_BYTES,
     seed::{CloudInitSeed, check_hostname, normalize_user_data},
-    static_addresses::network_config,
+    static_addresses::{fixed_addresses, network_config},
 };
-use pollux_state::{ClusterState, image::Image, vm::DiskRole};
+use pollux_state::{ClusterState, feature_level::GUARDS_SINCE, image::Image, vm::DiskRole};
 
 use super::{find_image, view};
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
         NewReplicas,
         volume_names::{check_name_free, disk_name, seed_name},
     },
-    vms::{device_resolution::parse_mac, revisions_and_dry_runs::plan},
+    vms::{nic_conversions::parse_mac, revisions_and_dry_runs::plan},
 };
 
 impl ImageService {
@@ -67,7 +67,7 @@ impl ImageService {
     }
 
     /// Builds the content of the VM's cloud-init disk. Also gives the VM's NICs their MAC addresses, by which the
-    /// network configuration names them.
+    /// network configuration names them, and declares their IP addresses.
     fn build_seed(&self, vm: &mut CreateVm, settings: CloudInit) -> Result<Vec<u8>, ApiError> {
         let invalid =
             |setting: &str, error: &dyn std::error::Error| ApiError::invalid(format!("invalid {setting}: {error}"));
@@ -88,6 +88,13 @@ impl ImageService {
         } else {
             Some(network_config(&macs, &addresses).map_err(|error| invalid("addresses", &error))?)
         };
+
+        if self.cluster.applied().level >= GUARDS_SINCE {
+            for (nic, text) in vm.nics.iter_mut().zip(&addresses) {
+                let fixed = fixed_addresses(text).map_err(|error| invalid("addresses", &error))?;
+                nic.ips.get_or_insert_default().extend(fixed.iter().map(ToString::to_string));
+            }
+        }
 
         let seed = CloudInitSeed {
             // cloud-init runs its setup once per instance ID, so the ID must differ from any that the image has seen.

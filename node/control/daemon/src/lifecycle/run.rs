@@ -426,6 +426,7 @@ impl RunningDaemon {
             .map_err(|source| DaemonRunError::Io { what: "the standby markers", source })?;
         tracing::info!(%me, "managing VMs");
         let vms = VmActorRegistry::start(VmActorSharedContext {
+            guard_context: pollux_agent::GuardContextCache::default(),
             me,
             launcher: daemon.local.hypervisor.clone(),
             log: Arc::new(ConsensusWithMetrics(daemon.cluster.consensus.clone())),

@@ -181,6 +181,7 @@ impl MetricsSample {
             ("out", "oversize", frames.oversize_out),
             ("out", "lost", frames.lost_out),
             ("out", "limited", frames.limited_out),
+            ("out", "guarded", frames.guarded_out),
             ("in", "limited", frames.limited_in),
             ("out", "announced", frames.announced),
             ("in", "passed", frames.frames_in),

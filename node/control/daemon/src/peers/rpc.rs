@@ -256,6 +256,8 @@ pub(crate) struct VmRuntimeStatus {
     pub(crate) unsaved: Option<String>,
     /// Why its NICs are disconnected.
     pub(crate) cut_off: Option<String>,
+    /// The findings of their guards.
+    pub(crate) guard_drops: Vec<pollux_api::GuardDropView>,
     /// Its addresses, if the guest agent reports them.
     pub(crate) addresses: Option<Vec<String>>,
     /// When the guest agent stopped responding.

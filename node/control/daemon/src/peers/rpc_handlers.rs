@@ -282,6 +282,7 @@ fn local_vm_status(service: &LocalGuestService, vm: VmId) -> VmRuntimeStatus {
         trouble: trouble.or_else(|| output_held.then(|| OUTPUT_HELD.to_owned())).or_else(|| resume_delay(service, vm)),
         unsaved: save_error(service, vm),
         cut_off: nic_errors(service, vm),
+        guard_drops: crate::vms::guard_drops::of_local_guest(service, vm),
         more_addresses: addresses.as_ref().map_or(0, |all| all.len().saturating_sub(ADDRESSES_MAX) as u64),
         addresses: addresses.map(|all| all.iter().take(ADDRESSES_MAX).map(ToString::to_string).collect()),
         agent_silent_since: service.local.vms().and_then(|vms| vms.agent_unresponsive_since(vm)),

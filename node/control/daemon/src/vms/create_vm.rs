@@ -291,7 +291,7 @@ impl VmService {
     /// The spec for a request, with names resolved and defaults filled in. A device is a default only from the level at
     /// which all nodes support it.
     pub(super) fn build_spec(&self, state: &ClusterState, request: CreateVm) -> Result<VmSpec, ApiError> {
-        let nics = request.nics.iter().map(|nic| self.build_nic(nic.clone(), None)).collect::<Result<_, _>>()?;
+        let nics = request.nics.iter().map(|nic| self.build_nic(state, nic.clone())).collect::<Result<_, _>>()?;
         let disks = resolve_disks(state, &request)?;
         let (machine, cpu) = cpu_baseline::machine_and_cpu(state, request.machine.clone(), request.cpu.clone());
 

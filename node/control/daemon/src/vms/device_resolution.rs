@@ -3,7 +3,7 @@
 use pollux_api::{ApiError, ErrorCode, PlanDevices, VmPlan};
 use pollux_state::{
     ClusterState, Command, Proposal, VolumeCommand,
-    id::{MacAddr, Owner, VolumeId},
+    id::{Owner, VolumeId},
     limits::CDROM_DRIVES,
     vm::{HotpluggableDevice, Vm},
     volume::Volume,
@@ -17,6 +17,7 @@ use crate::{
     storage::find_volume,
     vms::{
         hotplug::{check_nic_on_hosts, device_command, uses_hotplug},
+        nic_conversions::parse_mac,
         revisions_and_dry_runs::{definition, plan, setting_changes},
     },
 };
@@ -26,7 +27,7 @@ impl VmService {
     pub(crate) async fn plan_device_changes(&self, name: &str, request: PlanDevices) -> Result<VmPlan, ApiError> {
         let before = self.cluster.current_state().await;
         let vm = find_vm(&before, name)?;
-        let new_nic = request.add_nic.map(|nic| self.build_nic(nic, None)).transpose()?;
+        let new_nic = request.add_nic.map(|nic| self.build_nic(&before, nic)).transpose()?;
         if let Some(nic) = &new_nic {
             // The cluster state does not show whether the VM's hosts can create the NIC, so they are asked.
             check_nic_on_hosts(&self.peers, &before, vm, nic).await?;
@@ -142,11 +143,6 @@ impl DeviceDryRun<'_> {
         let error = refusal_error(&refusal).vm(self.name);
         Err(ApiError { message: crate::visibility::resolve_ids(self.before, &error.message), ..error })
     }
-}
-
-pub(crate) fn parse_mac(text: &str) -> Result<MacAddr, ApiError> {
-    let wrong = |_| ApiError::invalid(format!("{text} is not an Ethernet address, such as 52:54:00:12:34:56"));
-    text.parse().map_err(wrong)
 }
 
 pub(crate) fn find_nic(vm: &Vm, mac: &str) -> Result<HotpluggableDevice, ApiError> {

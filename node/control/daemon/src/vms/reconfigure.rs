@@ -9,7 +9,6 @@ use pollux_state::{
     feature_level::LARGE_GUESTS_SINCE,
     hot_add::VmSize,
     id::{Incarnation, MacAddr, VmId},
-    limits::NIC_MTU_DEFAULT,
     vm::{AttachedDisk, DiskRole, HotpluggableDevice, Nic, Vm, VmOwnershipPhase, VmSpec, VmSpecChange},
 };
 
@@ -25,13 +24,13 @@ use crate::{
         nvram::{FIRMWARE, PlannedNvramVolume, TPM, check_nvram_options, with_nvram},
     },
     vms::{
-        cpu_baseline,
-        device_resolution::{self, parse_mac},
+        cpu_baseline, device_resolution,
         hotplug::device_command,
         migration_preflight,
+        nic_conversions::nic_view,
         revisions_and_dry_runs::definition,
         scheduling,
-        spec_conversions::{boot_order_from_api, buses_from_api, change_from_api, nic_model_from_api, nic_view},
+        spec_conversions::{boot_order_from_api, buses_from_api, change_from_api},
     },
 };
 
@@ -63,7 +62,7 @@ impl VmService {
     pub(crate) async fn add_nic(&self, name: &str, request: CreateNic) -> Result<VmView, ApiError> {
         let state = self.cluster.current_state().await;
         let vm = find_vm(&state, name)?;
-        let nic = self.build_nic(request, None)?;
+        let nic = self.build_nic(&state, request)?;
         self.change_device(vm, HotpluggableDevice::Nic(nic), HotplugAction::Add).await?;
         self.vm_view_by_name(name).await
     }
@@ -259,7 +258,7 @@ impl VmService {
     fn build_change(&self, state: &ClusterState, current: &VmSpec, request: SetVm) -> Result<VmSpecChange, ApiError> {
         let disks = disks(state, current, &request)?;
         let SetVm { nics, mtu, machine, cpu, placement, .. } = request.clone();
-        let nics = self.changed_nics(current, nics, mtu)?;
+        let nics = self.changed_nics(state, current, nics, mtu)?;
 
         // An empty value asks for the best that all hosts have. An absent one must not change the VM.
         let (chosen_machine, chosen_cpu) =
@@ -290,38 +289,19 @@ impl VmService {
     /// The VM's new NICs; `None` if unchanged. `mtu` applies to each NIC whose request names none.
     fn changed_nics(
         &self,
+        state: &ClusterState,
         current: &VmSpec,
         requested: Option<Vec<CreateNic>>,
         mtu: Option<u32>,
     ) -> Result<Option<Vec<Nic>>, ApiError> {
+        let current: Vec<CreateNic> = current.nics.iter().map(|nic| nic_view(state, nic).into()).collect();
         let configs = match requested {
-            Some(configs) => configs,
+            Some(configs) => configs.into_iter().map(|nic| CreateNic { mtu: nic.mtu.or(mtu), ..nic }).collect(),
             None if mtu.is_none() => return Ok(None),
-            None => {
-                let with_new_mtu = |nic: &Nic| CreateNic { mac: None, mtu, ..CreateNic::from(nic_view(nic)) };
-                current.nics.iter().map(with_new_mtu).collect()
-            }
+            None => current.iter().map(|nic| CreateNic { mtu, ..nic.clone() }).collect(),
         };
-
-        let mut nics = Vec::new();
-        for (position, config) in configs.into_iter().enumerate() {
-            let config = CreateNic { mtu: config.mtu.or(mtu), ..config };
-            nics.push(self.build_nic(config, current.nics.get(position))?);
-        }
-        Ok(Some(nics))
-    }
-
-    /// Builds a NIC from a request. The address, MTU and model default to those of the current NIC at its position.
-    pub(crate) fn build_nic(&self, config: CreateNic, current: Option<&Nic>) -> Result<Nic, ApiError> {
-        let mac = match config.mac {
-            Some(mac) => parse_mac(&mac)?,
-            None => current.map_or_else(|| self.new_mac(), |nic| nic.mac),
-        };
-        let trunk = config.trunk.as_deref().map(str::parse).transpose();
-        let trunk = trunk.map_err(|error| ApiError::invalid(format!("invalid trunk: {error}")))?.unwrap_or_default();
-        let mtu = config.mtu.or(current.map(|nic| nic.mtu)).unwrap_or(NIC_MTU_DEFAULT);
-        let model = config.model.map(nic_model_from_api).or(current.map(|nic| nic.model)).unwrap_or_default();
-        Ok(Nic { mac, bridge: config.bridge, mtu, vlan: config.vlan, trunk, disconnected: false, model })
+        let nics = CreateNic::changed_from(configs, &current).into_iter().map(|nic| self.build_nic(state, nic));
+        nics.collect::<Result<_, _>>().map(Some)
     }
 
     /// A locally administered address in QEMU's range; the cluster rejects duplicates.

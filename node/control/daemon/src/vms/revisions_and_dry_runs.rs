@@ -2,13 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use pollux_api::{
-    ApiError, ApplyVm, CreateNic, CreateVm, NicModel, PlanVm, SetVm, SettingChange, VmDefinition, VmPlan,
-};
+use pollux_api::{ApiError, ApplyVm, CreateNic, CreateVm, PlanVm, SetVm, SettingChange, VmDefinition, VmPlan};
 use pollux_state::{ClusterState, Refusal, feature_level::CONDITIONAL_CHANGES_SINCE, limits::NIC_MTU_DEFAULT, vm::Vm};
 use serde_json::json;
 
-use crate::{api_errors::refusal_error, name_lookup::find_vm, services::VmService, vms::spec_conversions::spec_to_api};
+use crate::{
+    api_errors::refusal_error,
+    name_lookup::find_vm,
+    services::VmService,
+    vms::{nic_conversions::name_defaults, spec_conversions::spec_to_api},
+};
 
 impl VmService {
     /// Changes a VM to match a complete definition (`spec`) or single settings (`set`), or only plans that. A
@@ -25,7 +28,7 @@ impl VmService {
         let settings = match (request.spec, request.set) {
             (Some(spec), None) => {
                 let site = spec.managed_by.clone();
-                let changes = changed_settings(&before.spec, spec)?;
+                let changes = changed_settings(&state, &before.spec, spec)?;
                 // A definition names the VM's site, so its new tags do not take the VM out of that.
                 let managed_by = if changes.tags.is_some() { Some(site) } else { changes.managed_by.clone() };
                 SetVm { managed_by, ..changes }
@@ -116,7 +119,7 @@ pub(crate) fn setting_changes(old: Option<&CreateVm>, new: &CreateVm) -> Vec<Set
 }
 
 /// Reduces a complete definition to its changes, so that unchanged settings need no permission or cluster level.
-fn changed_settings(old: &CreateVm, mut new: CreateVm) -> Result<SetVm, ApiError> {
+fn changed_settings(state: &ClusterState, old: &CreateVm, mut new: CreateVm) -> Result<SetVm, ApiError> {
     let name = &old.name;
     if new.discs != old.discs {
         return Err(ApiError::invalid(format!("`discs` differs from the ISOs that are inserted in VM {name}"))
@@ -132,14 +135,13 @@ fn changed_settings(old: &CreateVm, mut new: CreateVm) -> Result<SetVm, ApiError
     }
 
     // A NIC that only omits or spells out a default is no change.
-    for CreateNic { mtu, model, .. } in &mut new.nics {
-        mtu.get_or_insert(NIC_MTU_DEFAULT);
-        model.take_if(|model| *model == NicModel::Virtio);
+    new.nics = CreateNic::defined_over(new.nics, &old.nics);
+    for nic in &mut new.nics {
+        nic.mtu.get_or_insert(NIC_MTU_DEFAULT);
     }
     let mut changes = old.changes_to(&new);
-    // A NIC that names no model would keep its current one.
     for nic in changes.nics.iter_mut().flatten() {
-        nic.model.get_or_insert_default();
+        name_defaults(state, nic);
     }
 
     Ok(SetVm {

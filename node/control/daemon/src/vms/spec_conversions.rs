@@ -2,19 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use pollux_api::{ApiError, CreateVm, Firmware, NicView, SetVm, SetVmAffinity};
+use pollux_api::{ApiError, CreateVm, Firmware, SetVm, SetVmAffinity};
 use pollux_state::{
     ClusterState,
     annotations::{AnnotationChange, Annotations},
     disk_layout::{BootDevice, DiskBus},
     id::{VmId, VolumeId},
-    vm::{
-        AffinityRules, GuestWatchdogAction, Nic, NicModel, Protection, Vm, VmPlacementPriority, VmSpec, VmSpecChange,
-    },
+    vm::{AffinityRules, GuestWatchdogAction, Protection, Vm, VmPlacementPriority, VmSpec, VmSpecChange},
     vm_limits::VmLimits,
 };
 
-use crate::api_errors::refusal_error;
+use crate::{api_errors::refusal_error, vms::nic_conversions::nic_view};
 
 /// The definition of `vm` with `spec`, which is its current or its pending one.
 pub(crate) fn spec_to_api(state: &ClusterState, vm: &Vm, spec: &VmSpec) -> CreateVm {
@@ -42,7 +40,7 @@ pub(crate) fn settings_to_api(state: &ClusterState, spec: &VmSpec) -> CreateVm {
         kernel: spec.kernel.clone(),
         initrd: spec.initrd.clone(),
         append: spec.append.clone(),
-        nics: spec.nics.iter().map(|nic| nic_view(nic).into()).collect(),
+        nics: spec.nics.iter().map(|nic| nic_view(state, nic).into()).collect(),
         volumes: spec.data_disks().map(|disk| volume_name(disk.volume)).collect(),
         screen: spec.screen,
         discs: isos.into_iter().map(|(volume, _)| volume_name(volume)).collect(),
@@ -190,22 +188,6 @@ fn bus_to_api(bus: DiskBus) -> pollux_api::DiskBus {
 
 pub(crate) fn boot_order_from_api(devices: &[String]) -> Result<Vec<BootDevice>, ApiError> {
     devices.iter().map(|device| device.parse::<BootDevice>().map_err(|error| refusal_error(&error.into()))).collect()
-}
-
-pub(crate) fn nic_view(nic: &Nic) -> NicView {
-    let trunk = if nic.trunk.is_empty() { None } else { Some(nic.trunk.to_string()) };
-    let model = match nic.model {
-        NicModel::Virtio => pollux_api::NicModel::Virtio,
-        NicModel::E1000e => pollux_api::NicModel::E1000e,
-    };
-    NicView { mac: nic.mac.to_string(), bridge: nic.bridge.clone(), mtu: nic.mtu, vlan: nic.vlan, trunk, model }
-}
-
-pub(crate) fn nic_model_from_api(model: pollux_api::NicModel) -> NicModel {
-    match model {
-        pollux_api::NicModel::Virtio => NicModel::Virtio,
-        pollux_api::NicModel::E1000e => NicModel::E1000e,
-    }
 }
 
 pub(crate) fn annotations_from_api(tags: &[String], notes: &str, managed_by: String) -> Annotations {

@@ -53,8 +53,11 @@ impl VmService {
             troubles.extend(output.and_then(|log| explain_placement::boot_failure(&vm.spec.name, &log.bytes)));
         }
 
+        let view = self.vm_view(&state, vm).await;
+        troubles.extend(crate::vms::guard_drops::problems(&view.guard_drops));
+
         Ok(PlacementExplanationView {
-            vm: self.vm_view(&state, vm).await,
+            vm: view,
             because,
             last_move,
             held,

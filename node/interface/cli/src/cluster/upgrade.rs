@@ -321,9 +321,10 @@ impl RollingUpgrade<'_> {
     /// Waits until there is no problem but those that are accepted, in several samples in a row.
     async fn wait_healthy(&self, limit: Duration) -> Result<(), CliError> {
         const SAMPLES: u32 = 3;
-        // Versions differ until the last host is upgraded.
+        // Versions differ until the last host is upgraded. Guards that only count do not endanger a restart.
+        const HARMLESS: [ProblemCode; 2] = [ProblemCode::VersionSkew, ProblemCode::GuardUndecided];
         let is_blocking =
-            |problem: &Problem| problem.code != ProblemCode::VersionSkew && !self.verb.accept.contains(&problem.code);
+            |problem: &Problem| !HARMLESS.iter().chain(&self.verb.accept).any(|code| *code == problem.code);
         let mut last_problem = None::<Problem>;
         let mut healthy_samples = 0;
         let check = async || {

@@ -146,7 +146,13 @@ fn is_running(node: &LabNodeStatus) -> bool {
 async fn create_key(client: &ApiClient) -> Result<IssuedUserKeyView, CliError> {
     match client.replace_key(USER).await {
         Err(error) if error.kind == ErrorKind::NotFound => {
-            let request = AddUser { name: USER.into(), role: UserRole::Admin, tags: Vec::new(), networks: Vec::new() };
+            let request = AddUser {
+                name: USER.into(),
+                role: UserRole::Admin,
+                tags: Vec::new(),
+                networks: Vec::new(),
+                all_networks: false,
+            };
             Ok(client.add_user(&request).await?)
         }
         replaced => Ok(replaced?),

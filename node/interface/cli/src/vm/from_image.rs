@@ -40,7 +40,7 @@ pub(crate) struct VmFromImageArgs {
     #[arg(long, value_name = "IMAGE", groups = ["medium", "system"])]
     pub(super) from: Option<String>,
     /// Addresses of the next NIC, for cloud-init: dhcp, or 192.0.2.20/24,gw=192.0.2.1,dns=192.0.2.53 [default: DHCP on
-    /// the first].
+    /// the first]. The NIC declares them to its guard.
     #[arg(long = "ip", value_name = "ADDRESSES", requires = "from", conflicts_with = "no_cloud_init")]
     addresses: Vec<String>,
     /// Installer ISO on this node, or a volume with one; repeat once for a driver ISO. The VM gets a screen and an

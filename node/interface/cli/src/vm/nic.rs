@@ -1,8 +1,8 @@
-//! `pollux vm nic`: NIC hotplug.
+//! `pollux vm nic`: NIC hotplug, and the guard of a NIC.
 
 use clap::{Args, Subcommand};
-use pollux_api::{ApiError, CreateNic, ErrorCode, NicView, PlanDevices, VmView};
-use pollux_display::vm::bridge_and_vlans;
+use pollux_api::{ApiError, CreateNic, ErrorCode, GuardMode, NicView, PlanDevices, SetNicGuard, VmView};
+use pollux_display::vm::{bridge_and_vlans, describe_nic};
 
 use super::nic_arg;
 use crate::{CliContext, dry_run::preview_devices, exit::CliError, output::show, suggest};
@@ -14,6 +14,50 @@ pub(crate) enum NicSubcommand {
     Add(AddNicArgs),
     /// Remove a NIC. It is unplugged immediately if the VM is running.
     Remove(RemoveNicArgs),
+    /// Change the guard of a NIC, which keeps its guest from posing as others. Takes effect immediately.
+    #[command(after_help = SET_EXAMPLES)]
+    Set(SetNicArgs),
+}
+
+const SET_EXAMPLES: &str = "Examples:
+  pollux vm nic set gw br0 --allow dhcp-server,router
+  pollux vm nic set web br0 --ip 192.0.2.5
+  pollux vm nic set docker br0 --allow any-mac
+
+Whatever is not named stays as it is. `pollux vm why VM` lists the frames that were dropped, with the commands that \
+allow them.";
+
+/// Arguments of `vm nic set`.
+#[derive(Debug, Args)]
+pub(crate) struct SetNicArgs {
+    /// Name of the VM.
+    vm: String,
+    /// MAC address or bridge of the NIC.
+    #[arg(value_name = "MAC|BRIDGE")]
+    nic: String,
+    #[command(flatten)]
+    changes: GuardChangeArgs,
+}
+
+/// The changes to a guard.
+#[derive(Debug, Args)]
+#[group(required = true, multiple = true)]
+struct GuardChangeArgs {
+    /// Whether forbidden frames are dropped, only counted, or ignored.
+    #[arg(long, value_name = "on|count|off", value_parser = nic_arg::guard_mode)]
+    guard: Option<GuardMode>,
+    /// Add exceptions: dhcp-server, router, tags, stp, any-mac or mac=ADDRESS.
+    #[arg(long, value_name = "WHAT", value_delimiter = ',')]
+    allow: Vec<String>,
+    /// Remove exceptions.
+    #[arg(long, value_name = "WHAT", value_delimiter = ',')]
+    deny: Vec<String>,
+    /// Declare IP addresses or prefixes. Other NICs can then not use them, and this one no others of their family.
+    #[arg(long = "ip", value_name = "ADDRESS", value_delimiter = ',')]
+    add_ips: Vec<String>,
+    /// Remove declared addresses or prefixes.
+    #[arg(long = "remove-ip", value_name = "ADDRESS", value_delimiter = ',')]
+    remove_ips: Vec<String>,
 }
 
 /// Arguments of `vm nic add`.
@@ -46,6 +90,7 @@ pub(crate) async fn run(context: &CliContext, verb: NicSubcommand) -> Result<(),
     match verb {
         NicSubcommand::Add(verb) => add(context, verb).await,
         NicSubcommand::Remove(verb) => remove(context, verb).await,
+        NicSubcommand::Set(verb) => set(context, verb).await,
     }
 }
 
@@ -70,6 +115,17 @@ async fn remove(context: &CliContext, RemoveNicArgs { vm: name, nic, dry_run }: 
     let response = context.client.remove_nic(&name, &mac).await;
     let vm = context.or_suggest_vm(&name, response).await?;
     show(context.format, &vm, |vm| format!("VM {} no longer has NIC {mac}\n", vm.name))
+}
+
+async fn set(context: &CliContext, SetNicArgs { vm: name, nic, changes }: SetNicArgs) -> Result<(), CliError> {
+    let mac = resolve_mac(&suggest::find_vm(&context.client, &name).await?, &nic)?;
+    let GuardChangeArgs { guard, allow, deny, add_ips, remove_ips } = changes;
+    let vm =
+        context.client.set_nic_guard(&name, &mac, &SetNicGuard { guard, allow, deny, add_ips, remove_ips }).await?;
+    show(context.format, &vm, |vm| {
+        let changed = vm.nics.iter().filter(|nic| nic.mac == mac);
+        changed.map(|nic| format!("VM {} has NIC {}\n", vm.name, describe_nic(nic))).collect()
+    })
 }
 
 /// The MAC address of the NIC given by address or bridge.

@@ -2,14 +2,17 @@
 
 use std::str::FromStr;
 
-use pollux_api::{CreateNic, NicModel};
+use pollux_api::{CreateNic, GuardMode, NicModel};
 use pollux_state::vlan::{self, VlanTrunk};
 use pollux_wire::id::MacAddr;
 
 use crate::exit::CliError;
 
 /// The syntax, for error messages.
-const SYNTAX: &str = "BRIDGE[,vlan=ID][,trunk=IDS][,mac=ADDRESS][,mtu=BYTES][,model=virtio|e1000e]";
+const SYNTAX: &str = "BRIDGE[,vlan=ID][,trunk=IDS][,mac=ADDRESS][,mtu=BYTES][,model=virtio|e1000e]\
+    [,guard=on|count|off][,allow=WHAT]...[,ip=ADDRESS]...";
+/// The value that removes a setting.
+const NONE: &str = "none";
 
 /// Parses a NIC in that syntax.
 pub(super) fn nic(text: &str) -> Result<CreateNic, CliError> {
@@ -30,6 +33,12 @@ pub(super) fn nic(text: &str) -> Result<CreateNic, CliError> {
             }
             Some(("mtu", bytes)) if nic.mtu.is_none() => nic.mtu = Some(mtu(bytes)?),
             Some(("model", name)) if nic.model.is_none() => nic.model = Some(model(name)?),
+            Some(("guard", mode)) if nic.guard.is_none() => nic.guard = Some(guard_mode(mode)?),
+            // The daemon checks the values of these two.
+            Some(("allow", what)) => add_unless_none(&mut nic.allow, what),
+            Some(("ip", address)) => add_unless_none(&mut nic.ips, address),
+            Some(("vlan", NONE)) if nic.vlan.is_none() => nic.vlan = Some(0),
+            Some(("trunk", NONE)) if nic.trunk.is_none() => nic.trunk = Some(String::new()),
             Some(("vlan", number)) if nic.vlan.is_none() => {
                 nic.vlan = Some(vlan::parse(number).map_err(CliError::invalid)?);
             }
@@ -41,13 +50,31 @@ pub(super) fn nic(text: &str) -> Result<CreateNic, CliError> {
                 }
                 nic.trunk = Some(VlanTrunk::from_str(&ranges.join(",")).map_err(CliError::invalid)?.to_string());
             }
-            Some((word @ ("mac" | "mtu" | "model" | "vlan" | "trunk"), _)) => {
+            Some((word @ ("mac" | "mtu" | "model" | "vlan" | "trunk" | "guard"), _)) => {
                 return Err(CliError::usage(format!("{word} is given twice")));
             }
             _ => return Err(CliError::usage(format!("{part} is not an option of a NIC; give {SYNTAX}"))),
         }
     }
     Ok(nic)
+}
+
+/// `none` gives an empty list, which unlike an omitted one replaces the current list.
+fn add_unless_none(list: &mut Option<Vec<String>>, item: &str) {
+    let list = list.get_or_insert_default();
+    if item != NONE {
+        list.push(item.to_owned());
+    }
+}
+
+/// Parses the mode of a guard.
+pub(super) fn guard_mode(text: &str) -> Result<GuardMode, CliError> {
+    match text.to_ascii_lowercase().as_str() {
+        "on" => Ok(GuardMode::On),
+        "count" => Ok(GuardMode::Count),
+        "off" => Ok(GuardMode::Off),
+        _ => Err(CliError::usage(format!("{text} is not a mode of the guard; give on, count or off"))),
+    }
 }
 
 fn model(text: &str) -> Result<NicModel, CliError> {

@@ -50,7 +50,9 @@ pub(super) struct VmSettingArgs {
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     append: Option<String>,
     /// A NIC on a bridge; repeatable. Replaces all NICs of the VM or its file. BRIDGE,vlan=20 puts it in a VLAN;
-    /// BRIDGE,trunk=10-30,40 lets the guest tag frames for these VLANs; BRIDGE,model=e1000e needs no virtio driver.
+    /// BRIDGE,trunk=10-30,40 lets the guest tag frames for these VLANs; BRIDGE,model=e1000e needs no virtio driver;
+    /// BRIDGE,ip=192.0.2.5,allow=router sets its guard, as `vm nic set` does. With `vm set`, a NIC keeps the options
+    /// that are omitted, and a value of `none` removes one.
     #[arg(long = "nic", value_name = "BRIDGE[,mac=ADDRESS][,mtu=BYTES]", value_parser = nic)]
     nics: Vec<CreateNic>,
     /// MTU in bytes for NICs that do not set one in `--nic`; every node's bridges must support it [default for a new

@@ -3,11 +3,12 @@
 use pollux_api::{
     Blocker, Desired, GuestWatchdogAction, Protection, VmOwnershipPhaseView, VmPlacementPriority, VmView,
 };
-use pollux_display::vm::{
-    WINDOWS, describe_limits, describe_nic, lockstep_overhead, nvram_label, runtime, status_reason,
-};
 pub(crate) use pollux_display::vm::{
     location, pending_changes, protection, state, state_and_age, time_in_state, unprotected,
+};
+use pollux_display::{
+    guard::describe_drop,
+    vm::{WINDOWS, describe_limits, describe_nic, lockstep_overhead, nvram_label, runtime, status_reason},
 };
 
 use super::super::output::{age, bytes, format_time, list, mib, table};
@@ -121,6 +122,7 @@ fn condition_rows(vm: &VmView, now: u64) -> Rows {
     if let Some(cut_off) = &vm.cut_off {
         rows.push(("cut off", format!("{cut_off}; it is connected again once this is repaired")));
     }
+    rows.extend(vm.guard_drops.iter().map(|drop| ("guard", format!("{}; {}", describe_drop(drop, now), drop.todo))));
     if let Some(warning) = &vm.cpu_warning {
         rows.push(("warning", warning.clone()));
     }

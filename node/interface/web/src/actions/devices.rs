@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use pollux_api::{CreateNic, ImageKind, IsoView, NicModel, NicView, VmView, VolumeHealth};
+use pollux_display::guard::mode_name;
 use serde_json::json;
 
 use super::{pool_fields::with_pools, storage::NEW_DISK_BYTES};
@@ -103,6 +104,9 @@ pub(crate) fn eject(VmView { name, .. }: &VmView, IsoView { volume, .. }: &IsoVi
         .field("Even if the guest has locked the tray", "force", " --force", FormInputKind::Check)
 }
 
+const ALLOWANCES: &str = "Any of `dhcp-server`, `router`, `tags`, `stp`, `any-mac` and `mac=ADDRESS`.";
+const DECLARED_IPS: &str = "Other NICs can then not use them, and this one no others of their family.";
+
 pub(crate) fn add_nic(overview: &ClusterOverview, VmView { name, .. }: &VmView) -> WebUiAction {
     let request = format!("POST /v1/vms/{name}/nics");
     let command = format!("vm nic add {name}");
@@ -142,9 +146,9 @@ fn with_nic_fields(action: WebUiAction, overview: &ClusterOverview, nic: &Create
     let model = nic.model.map_or("virtio", model_name);
     action
         .field("Bridge", "bridge", "", bridges)
-        .with(FormField::new(VLAN, "vlan", ",vlan=", FormInputKind::count_limit(nic.vlan.map(u64::from))).optional())
+        .with(FormField::new(VLAN, "vlan", ",vlan=", FormInputKind::count_limit(nic.vlan.map(u64::from))))
         .with(FormField::new("MTU", "mtu", ",mtu=", FormInputKind::count_limit(nic.mtu.map(u64::from))).optional())
-        .with(trunk.example("10-30,40").optional())
+        .with(trunk.example("10-30,40").if_emptied(",trunk=none"))
         .field("Model", "model", ",model=", FormInputKind::one_of(&["virtio", "e1000e"], model))
 }
 
@@ -155,15 +159,39 @@ const fn model_name(model: NicModel) -> &'static str {
     }
 }
 
-fn nic_argument(CreateNic { bridge, mac, mtu, vlan, trunk, model }: &CreateNic) -> String {
+fn nic_argument(CreateNic { bridge, mac, mtu, vlan, trunk, model, guard, allow, ips }: &CreateNic) -> String {
     let options = [
         mac.as_ref().map(|mac| format!(",mac={mac}")),
         mtu.map(|mtu| format!(",mtu={mtu}")),
         vlan.map(|vlan| format!(",vlan={vlan}")),
         trunk.as_ref().map(|trunk| format!(",trunk={trunk}")),
         model.map(|model| format!(",model={}", model_name(model))),
+        guard.map(|mode| format!(",guard={}", mode_name(mode))),
     ];
-    format!(" --nic {bridge}{}", options.into_iter().flatten().collect::<String>())
+    let allow = allow.iter().flatten().map(|allowance| format!(",allow={allowance}"));
+    let ips = ips.iter().flatten().map(|ip| format!(",ip={ip}"));
+    format!(" --nic {bridge}{}", options.into_iter().flatten().chain(allow).chain(ips).collect::<String>())
+}
+
+/// `None` while the cluster has no guards.
+pub(crate) fn set_guard(VmView { name, .. }: &VmView, NicView { mac, guard, .. }: &NicView) -> Option<WebUiAction> {
+    let mode = FormInputKind::one_of(&["on", "count", "off"], mode_name(guard.as_ref()?.mode));
+    let words = |label, name, flag| FormField::new(label, name, flag, FormInputKind::Words(String::new()));
+    let request = format!("POST /v1/vms/{name}/nics/{mac}/set");
+    let action = WebUiAction::new(
+        "Guard",
+        format!("Change the guard of NIC {mac}"),
+        request,
+        format!("vm nic set {name} {mac}"),
+    )
+    .about("The guard drops the frames in which the guest poses as others. The change applies immediately.")
+    .submit("Save")
+    .field("Mode", "guard", " --guard ", mode)
+    .with(words("Allow", "allow", " --allow ").example("dhcp-server router").hint(ALLOWANCES))
+    .with(words("Stop allowing", "deny", " --deny ").example("any-mac"))
+    .with(words("Declare IP addresses", "add_ips", " --ip ").example("192.0.2.5").hint(DECLARED_IPS))
+    .with(words("Remove IP addresses", "remove_ips", " --remove-ip ").example("192.0.2.6"));
+    Some(action)
 }
 
 pub(crate) fn remove_nic(VmView { name, .. }: &VmView, NicView { mac, .. }: &NicView) -> WebUiAction {

@@ -1,19 +1,23 @@
 //! Actions on users.
 
 use pollux_api::{UserRole, UserView, request_codec::segment};
+use serde_json::{Value, json};
 
 use crate::{
     action_dialog::WebUiAction,
-    form_field::{FormField, FormInputKind},
+    form_field::{FormField, FormInputKind, FormPreset},
 };
 
 const TAGS: &str = "Empty: all VMs. What the user creates gets the first tag.";
-const NETWORKS: &str = "Such as `br0` or `br0,vlan=20-29`, separated by spaces. Empty: all.";
+const NETWORKS: &str = "Such as `br0` or `br0,vlan=20-29`, separated by spaces. An operator or admin with tags \
+    needs some, unless all are allowed below.";
 
 pub(crate) fn add() -> WebUiAction {
     let action = WebUiAction::new("Add user", "Add a user".into(), "POST /v1/users".into(), "user add".into());
     let action = action.field("Name", "name", " ", FormInputKind::Name(String::new()));
-    with_rights(action, UserRole::Operator, &[], &[]).flow("showKey")
+    with_rights(action, UserRole::Operator, &[], &[])
+        .with(all_networks(json!({ "all_networks": true })))
+        .flow("showKey")
 }
 
 pub(crate) fn for_user(user: &UserView) -> Vec<WebUiAction> {
@@ -28,12 +32,22 @@ pub(crate) fn for_user(user: &UserView) -> Vec<WebUiAction> {
         WebUiAction::new(label, title, format!("POST {path}/{verb}"), format!("user {verb} {name}"))
     };
     let change = action("Change", format!("Change the role of {name}"), "set");
-    let change = with_rights(change, user.role, &user.tags, &user.networks);
+    let mut change = with_rights(change, user.role, &user.tags, &user.networks);
+    // A user who has networks gets all by emptying that field.
+    if user.networks.is_empty() {
+        change = change.with(all_networks(json!({ "networks": [] })));
+    }
     let new_key = action("New key", format!("Replace the key of {name}"), "key")
         .about("The old key and its sessions are revoked.")
         .for_admins()
         .flow("showKey");
     vec![change, new_key, remove("Remove").argument(name).destructive(name)]
+}
+
+/// The choice that adds `body` to the request.
+fn all_networks(body: Value) -> FormField {
+    let choices = vec![FormPreset::new("no", "", json!({})), FormPreset::new("yes", " --all-networks", body)];
+    FormField::new("Allow other teams' networks", "", "", FormInputKind::Preset(choices))
 }
 
 fn with_rights(action: WebUiAction, role: UserRole, tags: &[String], networks: &[String]) -> WebUiAction {

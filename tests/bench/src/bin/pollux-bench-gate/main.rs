@@ -1,14 +1,14 @@
 //! `pollux-bench-gate`: compares frame throughput through a VM's gate with a plain TAP, using the same guest.
 //!
-//! There is one network namespace with one bridge. The guest boots repeatedly: with its NIC on the product's port (gate
-//! and kernel fence, as in a daemon), and on QEMU's own TAP with and without the offload header, each with the standard
-//! MTU and with jumbo frames. The kernel and the guest count the frames that pass the TAP.
+//! There is one network namespace with one bridge. The guest boots repeatedly: with its NIC on the product's port (gate,
+//! guard and kernel fence, as in a daemon), and on QEMU's own TAP with and without the offload header, each with the
+//! standard MTU and with jumbo frames. The kernel and the guest count the frames that pass the TAP.
 
 mod without_guest;
 
 use std::{
     io::Write as _,
-    net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
+    net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
     os::fd::{AsRawFd as _, OwnedFd},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
@@ -25,12 +25,16 @@ use clap::Parser;
 use nix::sched::{CloneFlags, unshare};
 use pollux_bench::{BenchRow, median};
 use pollux_chaos::cancellation_flag::ChaosRunCancellationFlag;
-use pollux_net::{KernelNicFence, MTU_DEFAULT, NicPortConfig, NicPortHandle, NicPortQemuEndpoint, NicPortTask, Tap};
+use pollux_guard::{GuardPolicy, IpClaims};
+use pollux_net::{
+    GuardRules, KernelNicFence, MTU_DEFAULT, NicPortConfig, NicPortHandle, NicPortQemuEndpoint, NicPortTask, PortGuard,
+    Tap,
+};
 use pollux_probe::{
     guest_connection::{GuestProbeConnection, TCP_PORT, UDP_PORT},
     interface_counters,
 };
-use pollux_wire::id::{Generation, VmId};
+use pollux_wire::id::{Generation, MacAddr, VmId};
 use rustix::io::FdFlags;
 use tokio_util::task::TaskTracker;
 
@@ -38,7 +42,9 @@ const BRIDGE: &str = "br0";
 const TAP: &str = "px1n0";
 const HOST: Ipv4Addr = Ipv4Addr::new(10, 79, 0, 1);
 const GUEST: Ipv4Addr = Ipv4Addr::new(10, 79, 0, 10);
-const MAC: &str = "52:54:00:be:7c:11";
+const MAC: MacAddr = MacAddr([0x52, 0x54, 0, 0xbe, 0x7c, 0x11]);
+/// The number of addresses that other NICs have declared: one for each VM of a large cluster.
+const CLAIMED_IPS: u32 = 5000;
 const DISCARD_PORT: u16 = 7002;
 const MTU: u32 = MTU_DEFAULT;
 const LARGE_MTU: u32 = 9000;
@@ -70,6 +76,9 @@ struct NicGateBenchCli {
     /// Write frames in QEMU's place, to find the limit of the gate itself.
     #[arg(long, conflicts_with = "cases")]
     without_guest: bool,
+    /// Turn the NIC's guard off, to find its cost.
+    #[arg(long)]
+    without_guard: bool,
     /// Print a JSON array of rows instead of the table.
     #[arg(long)]
     json: bool,
@@ -79,6 +88,28 @@ struct NicGateBenchCli {
     /// The QEMU binary to use.
     #[arg(long, env = "POLLUX_QEMU", default_value = "/usr/bin/qemu-system-x86_64")]
     qemu: PathBuf,
+}
+
+impl NicGateBenchCli {
+    /// The guard at its most expensive: the NIC declares no address, so each frame's is looked up among all others.
+    fn guard_rules(&self) -> GuardRules {
+        if self.without_guard {
+            return GuardRules::Off;
+        }
+        let mut claims = IpClaims::default();
+        for number in 1..=CLAIMED_IPS {
+            let address = IpAddr::from(Ipv4Addr::from_bits(GUEST.to_bits() + number));
+            claims.insert(address.into(), Some((BRIDGE, vec![1..=1])));
+        }
+        let claims = Arc::new(claims);
+        GuardRules::Enforce(GuardPolicy {
+            macs: vec![MAC],
+            bridge: BRIDGE.into(),
+            untagged_vlan: 1,
+            claims,
+            ..GuardPolicy::default()
+        })
+    }
 }
 
 /// The path from the guest's NIC to the bridge.
@@ -179,7 +210,7 @@ fn main() -> Result<()> {
 
     let runtime = tokio::runtime::Runtime::new().context("cannot start the runtime")?;
     let rows = if cli.without_guest {
-        without_guest::run(&runtime, cli.runs, Duration::from_secs(cli.seconds))?
+        without_guest::run(&runtime, cli.runs, Duration::from_secs(cli.seconds), cli.guard_rules())?
     } else {
         run_with_guest(&cli, &kernel, &initrd, &runtime)?
     };
@@ -274,7 +305,7 @@ impl NicGateBenchGuest {
         let mut inherited = None;
         let port = match backend {
             BenchedNicBackend::Gate => {
-                let (port, theirs) = open_gate(runtime, mtu)?;
+                let (port, theirs) = open_gate(runtime, mtu, cli.guard_rules())?;
                 // Clear close-on-exec, so that QEMU inherits its end.
                 rustix::io::fcntl_setfd(&theirs, FdFlags::empty())?;
                 command.args(["-netdev", &format!("tap,id=net0,fd={}", theirs.as_raw_fd())]);
@@ -333,14 +364,15 @@ fn add_qemu_tap_to_bridge(mtu: u32) -> Result<()> {
 }
 
 /// Starts a port on the bridge with its gate open. Returns it with QEMU's end of its wire.
-fn open_gate(runtime: &tokio::runtime::Runtime, mtu: u32) -> Result<(NicFenceRenewer, OwnedFd)> {
+fn open_gate(runtime: &tokio::runtime::Runtime, mtu: u32, rules: GuardRules) -> Result<(NicFenceRenewer, OwnedFd)> {
     let _entered = runtime.enter();
     let (ours, theirs) = runtime.block_on(NicPortQemuEndpoint::open(true))?;
     let tap = Tap::open(TAP, BRIDGE, mtu)?;
     let fence = runtime.block_on(KernelNicFence::install(&tap, FENCE_TIMEOUT))?;
     fence.stamp_request(1);
     fence.unlock(1)?;
-    let config = NicPortConfig { vm: VmId(1), nic: 0, generation: Generation(1) };
+    let config =
+        NicPortConfig { vm: VmId(1), nic: 0, generation: Generation(1), mac: MAC, guard: PortGuard::new(rules) };
     let port = NicPortTask::start(config, ours, tap, Some(fence.clone()), &TaskTracker::new());
     runtime.block_on(port.open_gate(Generation(1)))?;
     Ok((NicFenceRenewer::start(port, fence), theirs))

@@ -9,8 +9,9 @@ use std::{
 use anyhow::{Context, Result};
 use nix::time::{ClockId, clock_gettime};
 use pollux_bench::{BenchRow, median};
+use pollux_net::GuardRules;
 
-use crate::{MTU, open_gate, tap_counters};
+use crate::{MAC, MTU, open_gate, tap_counters};
 
 /// Each case with its TCP payload, in bytes. The last is one frame for segmentation offload.
 const CASES: [(&str, u16); 3] = [("wire-small", 6), ("wire-full", SEGMENT_BYTES), ("wire-64k", 44 * SEGMENT_BYTES)];
@@ -41,8 +42,13 @@ impl WireCounters {
     }
 }
 
-pub(crate) fn run(runtime: &tokio::runtime::Runtime, runs: u32, length: Duration) -> Result<Vec<BenchRow>> {
-    let (_port, wire) = open_gate(runtime, MTU)?;
+pub(crate) fn run(
+    runtime: &tokio::runtime::Runtime,
+    runs: u32,
+    length: Duration,
+    rules: GuardRules,
+) -> Result<Vec<BenchRow>> {
+    let (_port, wire) = open_gate(runtime, MTU, rules)?;
     let mut rows = Vec::new();
     for (case, payload) in CASES {
         let frame = frame(payload);
@@ -88,7 +94,7 @@ fn frame(payload: u16) -> Vec<u8> {
     let mut frame = vec![1, is_large];
     frame.extend([54, SEGMENT_BYTES * u16::from(is_large), 34, 16].iter().flat_map(|field| field.to_le_bytes()));
     // Ethernet: destination, source and the type IPv4.
-    frame.extend([2, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 2, 8, 0]);
+    frame.extend([&[2, 0, 0, 0, 0, 1][..], &MAC.0, &[8, 0]].concat());
     // IPv4. Its total length includes 40 bytes of IP and TCP headers.
     let [high, low] = (40 + payload).to_be_bytes();
     frame.extend([0x45, 0, high, low, 0, 0, 0x40, 0, 64, 6, 0, 0, 10, 79, 0, 10, 10, 79, 0, 11]);

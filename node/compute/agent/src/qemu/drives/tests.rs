@@ -325,3 +325,17 @@ async fn drives_shut_down_although_the_firmware_never_got_its_volume() {
 
     tokio::time::timeout(Duration::from_secs(30), drives.shutdown()).await.expect("it does not hang");
 }
+
+#[test]
+fn inner_addresses_join_a_state_only_if_there_are_any() {
+    let volumes = [VolumeHandover { volume: Some(VolumeId(7)), ..VolumeHandover::default() }];
+    let plain = pack(&volumes[..], &Bytes::from_static(b"devices")).unwrap();
+    assert_eq!(with_inner_macs(plain.clone(), Vec::new()).unwrap(), plain, "older versions can read it");
+    assert_eq!(inner_macs(&plain).unwrap(), []);
+
+    let mac = pollux_state::id::MacAddr([2; 6]);
+    let inner = vec![(mac, vec![pollux_net::InnerMac { mac, vlan: Some(20), expires_in_s: 60 }])];
+    let resealed = reseal_state(&with_inner_macs(plain.clone(), inner.clone()).unwrap(), |_| None).unwrap();
+    assert_eq!(inner_macs(&resealed).unwrap(), inner);
+    assert_eq!(split_handovers(&resealed).unwrap(), split_handovers(&plain).unwrap());
+}

@@ -6,6 +6,7 @@
 
 use std::{os::fd::OwnedFd, time::Duration};
 
+use pollux_net::GuardRules;
 use pollux_qemu::{CdromNbdSocket, DeviceSlot, DiskNbdSocket, GrowError, QmpError};
 use pollux_replication::{GuestResult, ReplicatedGuestError};
 use pollux_state::{
@@ -60,7 +61,7 @@ impl QemuGuest {
             }
             HotpluggableDevice::Nic(nic) => {
                 let (nic, slot) = spec.nic_slots().find(|(listed, _)| listed.mac == nic.mac).ok_or_else(not_in_spec)?;
-                self.plug_nic(generation, (nic, slot)).await
+                self.plug_nic(generation, (nic, slot), self.nics.guard_rules(nic, &spec.nics)).await
             }
             HotpluggableDevice::Growth { to, .. } => {
                 let dimms = self.dimm_slots.dimms_for(to.memory_mib).ok_or_else(not_in_spec)?;
@@ -111,11 +112,16 @@ impl QemuGuest {
         plugged
     }
 
-    async fn plug_nic(&self, generation: Generation, (nic, slot): (&Nic, usize)) -> Result<(), HotplugError> {
+    async fn plug_nic(
+        &self,
+        generation: Generation,
+        (nic, slot): (&Nic, usize),
+        rules: GuardRules,
+    ) -> Result<(), HotplugError> {
         if self.nics.contains(nic.mac).await {
             return Ok(());
         }
-        let created = self.factory.create_nic(self.vm, generation, (nic, slot), self.offloads).await;
+        let created = self.factory.create_nic(self.vm, generation, (nic, slot), self.offloads, rules).await;
         let (port, nic_fd) = created.map_err(HotplugError::NotAttached)?;
         if let Some(rescuer) = &self.rescuer {
             let (_, handle) = &port;

@@ -50,6 +50,13 @@ fn epoch_key(epoch: u64) -> u32 {
     fence_key(VmEffectTicket(epoch)) | (1 << 31)
 }
 
+impl QemuGuest {
+    /// Adds the MAC addresses behind its NICs to a device state, so that its next host can announce them.
+    fn with_inner_macs(&self, state: Bytes) -> GuestResult<Bytes> {
+        drives::with_inner_macs(state, self.nics.inner_macs())
+    }
+}
+
 #[async_trait]
 impl ReplicableGuest for QemuGuest {
     fn memory(&self) -> Arc<dyn PagedMemory> {
@@ -111,7 +118,7 @@ impl ReplicableGuest for QemuGuest {
     async fn save(&self) -> GuestResult<Bytes> {
         // QEMU flushes its disks for that; they get no requests afterwards.
         let state = self.machine.save_state().await.map_err(ReplicatedGuestError::with_causes)?;
-        self.drives.hand_over(state).await
+        self.with_inner_macs(self.drives.hand_over(state).await?)
     }
 
     fn next_secondary_number(&self) -> u64 {
@@ -151,10 +158,10 @@ impl ReplicableGuest for QemuGuest {
 
     async fn state_for(&self, role: NextPairRole, secondary: NodeId, state: Bytes) -> GuestResult<Bytes> {
         let devices = drives::device_state(&state)?;
-        match role {
-            NextPairRole::Primary => self.drives.state_for_next_owner(secondary, &devices).await,
-            NextPairRole::Secondary => self.drives.state_for_next_secondary(secondary, &devices),
-        }
+        self.with_inner_macs(match role {
+            NextPairRole::Primary => self.drives.state_for_next_owner(secondary, &devices).await?,
+            NextPairRole::Secondary => self.drives.state_for_next_secondary(secondary, &devices)?,
+        })
     }
 
     async fn reclaim_volumes(&self) {
@@ -223,7 +230,7 @@ impl ReplicableGuest for QemuGuest {
         };
         let (state, ()) = tokio::join!(self.machine.checkpoint(), sealing);
         let state = state.map_err(ReplicatedGuestError::with_causes)?;
-        self.drives.end_epoch(epoch, state).await
+        self.with_inner_macs(self.drives.end_epoch(epoch, state).await?)
     }
 
     fn can_resume_from(&self, state: &[u8]) -> bool {

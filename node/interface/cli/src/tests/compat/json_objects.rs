@@ -6,6 +6,7 @@ use std::{
 };
 
 use pollux_api::{
+    DecideGuards, GuardView, ReservedIps, SetNicGuard,
     request_codec::{ConsoleQuery, ReadQuery},
     vm_file::VmSpecFile,
     *,
@@ -87,6 +88,9 @@ pub(super) fn all_inputs() -> Vec<CompatTestInputObject> {
         input::<CloneSnapshot>("clone-snapshot"),
         input::<pollux_api::CloneVm>("clone-vm"),
         input::<CreateNic>("create-nic"),
+        input::<SetNicGuard>("set-nic-guard"),
+        input::<DecideGuards>("decide-guards"),
+        input::<ReservedIps>("reserved-ips"),
         input::<CreateVm>("create-vm"),
         input::<CreateVolume>("create-volume"),
         input::<DeleteVm>("delete-vm"),
@@ -241,6 +245,7 @@ pub(super) fn all_outputs() -> Vec<(&'static str, JsonShape)> {
         ("restored-vm", JsonShape::of::<RestoredVmView>()),
         ("bulk-result", JsonShape::of::<BulkResult>()),
         ("image", JsonShape::of::<ImageView>()),
+        ("guard", JsonShape::of::<GuardView>()),
         ("quota", JsonShape::of::<QuotaView>()),
         ("sso", JsonShape::of::<SingleSignOnView>()),
         ("site-file", JsonShape::of::<crate::export::ExportedSite>()),

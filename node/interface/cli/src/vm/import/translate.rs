@@ -5,7 +5,9 @@ use std::{
     path::PathBuf,
 };
 
-use pollux_api::{CreateNic, CreateVm, DiskBus, Firmware, INSTALL_MEMORY_MIB_DEFAULT, NicModel, vm_file::VmSpecFile};
+use pollux_api::{
+    CreateNic, CreateVm, DiskBus, Firmware, GuardMode, INSTALL_MEMORY_MIB_DEFAULT, NicModel, vm_file::VmSpecFile,
+};
 use pollux_display::vm::describe_nic_request;
 use pollux_state::{
     annotations::is_tag_character,
@@ -258,6 +260,8 @@ fn inherit_settings(mut new: CreateNic, old: &SourceNic, flags: &ImportVmArgs) -
         new.mac = old.mac.clone();
     }
     new.mtu = new.mtu.or(old.mtu);
+    // The guest may be a router or a DHCP server, and must not go silent.
+    new.guard.get_or_insert(GuardMode::Count);
     if new.vlan.is_none() && new.trunk.is_none() {
         new.vlan = old.vlan;
         new.trunk = old.trunk.clone();
