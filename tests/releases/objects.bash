@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# The objects that clusters have since level 7. Sourced by tests/releases/make, whose variables and functions it uses.
+# The objects that clusters have since levels 7 and 8. Sourced by tests/releases/make, whose variables and functions it uses.
 # shellcheck disable=SC2154
 
 # Restarts a daemon, and waits until it can make changes.
@@ -58,6 +58,43 @@ objects() {
     pollux notify add "chat-$1" --webhook http://127.0.0.1:9/hook >&2
     pollux notify add "mail-$1" --mail ops@example.org --smtp 127.0.0.1:9 >&2
     deleted_vm "gone-$1"
+}
+
+# The same for the objects of level 8. Hardware versions, backup inventories, hosts' secrets and usage histories need no command.
+level_8_objects() {
+    pollux quota set "$1" --vcpus 16 --memory 8G --storage 1G --iops 5000 --priority normal >&2
+    pollux node set n3 --memory-budget 3G >&2
+    pollux notify add "teams-$1" --webhook http://127.0.0.1:9/teams --format teams >&2
+    pollux backup job set "job-$1" --protect-backups >&2
+    pollux image add "uefi-$1" "$stage/base-$1.img" --format raw --firmware uefi --pool n1:fast >&2
+
+    boot_sector "shared-$1 runs from NFS" | image "shared-$1" 1
+    import "shared-$1" --pool nfs
+    pollux volume create "sata-$1" --size 1M --pool n1:fast >&2
+    pollux vm create "shared-$1" --volume "shared-$1" --volume "sata-$1" --bus virtio,sata --boot-order disk1,disk2 --memory 64M --no-start >&2
+    pollux vm clone "shared-$1" "copy-$1" --pool n1:fast >&2
+    pollux vm rename "copy-$1" "renamed-$1" >&2
+}
+
+crash_and_shutdown() {
+    local host
+    host=$(pollux vm show web -o json | value node)
+    "$POLLUX" lab crash --name "$lab" "$host" >&2
+    "$POLLUX" lab start --name "$lab" "$host" >&2
+    until_true eval 'pollux events | grep crash'
+    until_true ask RUN true
+
+    pollux cluster shutdown --yes >&2
+    pollux cluster start >&2
+    in_lan "$PROBE" wait --tcp "$tcp" --timeout-s 120 >&2
+}
+
+# The export is mounted only in its server's namespace.
+save_nfs_export() {
+    local namespace server
+    namespace=$(basename "$(netns_of n1)")
+    server=$(ip netns pids "${namespace%n1}nfs" | head -n 1)
+    cp --archive "/proc/$server/cwd/export" "$dir/n1/nfs-export"
 }
 
 # A node whose clock is a century ahead deletes the VM, so that it never expires from the recycle bin.

@@ -98,6 +98,7 @@ fn same_except_outcomes(before: &ClusterState, after: &ClusterState) -> bool {
         backups,
         recycle_bin,
         space_reservations,
+        reserved_ips,
         images,
         shutdowns,
         last_follow_ups: _,
@@ -130,6 +131,7 @@ fn same_except_outcomes(before: &ClusterState, after: &ClusterState) -> bool {
         && *backups == after.backups
         && *recycle_bin == after.recycle_bin
         && *space_reservations == after.space_reservations
+        && *reserved_ips == after.reserved_ips
         && *images == after.images
         && *shutdowns == after.shutdowns
 }

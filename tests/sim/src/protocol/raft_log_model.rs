@@ -207,6 +207,7 @@ impl ProtocolSimWorld {
             | VmCommand::CommitToLease { .. }
             | VmCommand::SetAffinity { .. }
             | VmCommand::ChangeVm { .. }
+            | VmCommand::ChangeNicGuard { .. }
             | VmCommand::EndOutage { .. }
             | VmCommand::DeleteVm { .. }
             | VmCommand::SetProtection { .. }

@@ -83,7 +83,9 @@ impl BackupService {
             self.create_restored_volumes(creations, &definition, &mut journal).await?;
             // A test fetches only what its guest reads, so it needs no room for the whole backup.
             if !is_test {
-                self.provide_for(disks, &names, &replicas).await?;
+                for ((disk, name), replicas) in disks.iter().zip(&names).zip(&replicas) {
+                    self.provide_for(name, disk.data_bytes, replicas).await?;
+                }
             }
             let state = self.cluster.applied();
             let (new, create) =
@@ -140,19 +142,16 @@ impl BackupService {
         Ok(())
     }
 
-    /// Reserves the space of the restored volumes, and records the replicas that they could not get yet.
+    /// Reserves the space of a restored volume, and records the replicas that it could not get yet.
     pub(super) async fn provide_for(
         &self,
-        disks: &[DiskContents],
-        names: &[String],
-        replicas: &[NewReplicas],
+        name: &str,
+        data_bytes: u64,
+        replicas: &NewReplicas,
     ) -> Result<(), ApiError> {
-        for ((disk, name), replicas) in disks.iter().zip(names).zip(replicas) {
-            let volume = find_volume(&self.cluster.applied(), name)?.id;
-            self.volumes.reserve_space(volume, DataSize::Known(disk.data_bytes)).await?;
-            self.volumes.want_replicas(volume, replicas).await?;
-        }
-        Ok(())
+        let volume = find_volume(&self.cluster.applied(), name)?.id;
+        self.volumes.reserve_space(volume, DataSize::Known(data_bytes)).await?;
+        self.volumes.want_replicas(volume, replicas).await
     }
 
     /// Gives the guest a new instance ID, as a clone gets it. Otherwise cloud-init would keep the network configuration

@@ -25,7 +25,7 @@ use crate::{
     job_boundary::contain_job,
     name_lookup::find_vm,
     services::BackupService,
-    storage::{find_pool_ids, find_volume, vm_creation_journal::VmCreationJournal},
+    storage::{NewReplicas, find_pool_ids, find_volume, vm_creation_journal::VmCreationJournal},
 };
 
 /// The parts of a rollback that are known before its volumes exist.
@@ -37,6 +37,9 @@ struct RollbackPlan {
     definition: Definition,
     /// The entries that create those volumes.
     creations: Vec<Command>,
+    /// The replicas that each should have, and the size of its data.
+    replicas: Vec<NewReplicas>,
+    data_bytes: Vec<u64>,
     /// The name of each volume while it is staged, and afterwards.
     names: Vec<(String, String)>,
 }
@@ -84,9 +87,12 @@ impl BackupService {
         definition.rename_volumes(&names.iter().zip(&staged).collect());
 
         let pools = self.choose_pools(&definition, disks, pools, false).await?;
-        let creations = volume_creations(&self.cluster.applied(), repository, &open.contents, &staged, &pools, None)?;
+        let state = self.cluster.applied();
+        let replicas = pools.iter().map(|choice| choice.resolve(&state)).collect::<Result<Vec<_>, _>>()?;
+        let creations = volume_creations(repository, &open.contents, &staged, &replicas, None);
+        let data_bytes = disks.iter().map(|disk| disk.data_bytes).collect();
         let names = staged.into_iter().zip(names).collect();
-        Ok(RollbackPlan { vm: vm.id, generation: vm.generation, definition, creations, names })
+        Ok(RollbackPlan { vm: vm.id, generation: vm.generation, definition, creations, replicas, data_bytes, names })
     }
 
     /// The entry that completes the rollback. `state` has the staged volumes.
@@ -171,6 +177,9 @@ pub(super) async fn run(
     let mut journal = VmCreationJournal::new(&service.dir, service.cluster.ids.next_id(), &vm.spec.name);
     let swapped = async {
         service.create_restored_volumes(plan.creations.clone(), &plan.definition, &mut journal).await?;
+        for (((staged, _), bytes), replicas) in plan.names.iter().zip(&plan.data_bytes).zip(&plan.replicas) {
+            service.provide_for(staged, *bytes, replicas).await?;
+        }
         let volumes = journal.volumes(&service.cluster.applied());
         let restored = cancel.run_until_cancelled(service.wait_until_restored(task.id, &plan, &volumes)).await;
         restored.ok_or_else(|| ApiError::new(ErrorCode::Cancelled, "the rollback was cancelled"))??;

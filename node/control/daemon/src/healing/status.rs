@@ -10,6 +10,7 @@ use pollux_healing::{
 };
 use pollux_state::{
     ClusterState,
+    feature_level::HEALING_SINCE,
     id::{NodeId, VmId, VolumeId},
     operation::{Operation, OperationKind},
     placement::{RackRisk, VmScheduler},

@@ -46,7 +46,7 @@ pub(super) fn inspect(pool: ConnectedPool, name: &str) -> Result<(u64, Vec<u8>),
 fn read_first_bytes(image: &Image, size: u64) -> Result<Vec<u8>, Errno> {
     let bytes = u32::try_from(size).map_or(FIRST_BYTES, |size| size.min(FIRST_BYTES));
     let (sender, done) = mpsc::sync_channel(1);
-    let read = IoRequest { tag: 0, kind: IoKind::Read, offset: 0, bytes };
+    let read = IoRequest { tag: 0, kind: IoKind::Read, offset: 0, bytes: bytes.into() };
     image.submit(read, BufferPool::default().take(bytes as usize), move |result, data| {
         // The receiver waits below.
         let _ = sender.send(result.map(|_| data.to_vec()));

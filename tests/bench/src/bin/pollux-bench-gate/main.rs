@@ -92,6 +92,7 @@ struct NicGateBenchCli {
 
 impl NicGateBenchCli {
     /// The guard at its most expensive: the NIC declares no address, so each frame's is looked up among all others.
+    #[expect(clippy::single_range_in_vec_init, reason = "VLANs are a list of ranges")]
     fn guard_rules(&self) -> GuardRules {
         if self.without_guard {
             return GuardRules::Off;
