@@ -197,6 +197,9 @@ pub const EXACT_CHANGE_EVENTS_SINCE: u32 = 8;
 /// There are shared pools, whose replicas have gateways.
 pub const SHARED_POOLS_SINCE: u32 = 8;
 
+/// Daemons say which requirements of VMs their host does not meet.
+pub const REHEARSAL_SINCE: u32 = 9;
+
 impl Command {
     /// The cluster level that this entry needs: the first at which every daemon understands it. The entry is refused
     /// below that level, because an older daemon could not decode it, or would apply it differently.

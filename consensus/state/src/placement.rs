@@ -1,13 +1,16 @@
 //! The scheduler: the only place that decides on which node a VM can run, for creating, restarting, draining and
 //! balancing. It also explains why a node is unsuitable.
 //!
-//! Pure, and based on the log alone. A host's current files, free memory, bridges, firmware and CPU models are checked
-//! on that host before anything happens. A [`VmScheduler`] is built from one state; each decision is entered into it,
-//! so that the next one takes it into account.
+//! Pure, and based on the log. A host's current files, bridges, firmware and CPU models are checked on that host before
+//! anything happens; a [`Rehearsal`] gets them as [`HostFacts`]. A [`VmScheduler`] is built from one state; each decision
+//! is entered into it, so that the next one takes it into account.
 
 mod compatibility;
+mod failover;
+mod host_facts;
 mod memory_budget;
 mod racks;
+mod rehearsal;
 mod secondaries;
 
 use alloc::{
@@ -25,13 +28,16 @@ use crate::{
     feature_level::MEMORY_BUDGETS_SINCE,
     id::{Incarnation, NodeId, ReplicaId, VmId, VolumeId},
     node::Node,
-    vm::{AffinityRules, DesiredVmState, Nic, Protection, Vm, VmSpec},
+    vm::{AffinityRules, DesiredVmState, Nic, Vm, VmSpec},
     volume::Volume,
 };
 
 pub use compatibility::live_blockers;
+pub use failover::{FailoverPlan, Obstacle, ObstacleKind};
+pub use host_facts::{HostFacts, HostRequirement};
 pub use memory_budget::{MemoryBudget, pair_share_mib};
 pub use racks::RackRisk;
+pub use rehearsal::{Circumstances, Rehearsal};
 pub use secondaries::{candidate_has_replicas, secondary_candidates};
 
 /// vCPUs per host CPU at which the host counts as full: most guests are idle most of the time.
@@ -60,6 +66,8 @@ pub enum PlacementBlockerKind {
     Together,
     /// The node has no QEMU, or another build of it.
     Qemu,
+    /// The node does not meet a [`HostRequirement`] of the VM.
+    Host,
     /// No node has a volume of the VM in sync.
     Volume,
     /// The node lacks memory.
@@ -105,22 +113,6 @@ pub struct PlannedMigration {
     pub to: NodeId,
 }
 
-/// The effects of losing a node.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct FailoverPlan {
-    /// VMs that continue or are restarted, each with its new node.
-    pub moved: Vec<PlannedMigration>,
-    /// VMs that should survive the loss and would not, each with the first reason.
-    pub stays_down: Vec<(VmId, String)>,
-}
-
-/// The effect on a VM of a simulated failure of its node.
-enum VmFate {
-    Continues(NodeId),
-    /// With the reason, for users.
-    StaysDown(String),
-}
-
 /// The suitability of a node for a VM. Lower is better, and earlier fields weigh more.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct NodeRank {
@@ -161,6 +153,7 @@ impl Allocation {
 #[derive(Debug, Clone)]
 pub struct VmScheduler<'a> {
     state: &'a ClusterState,
+    facts: &'a HostFacts,
     unresponsive: BTreeSet<NodeId>,
     allocated: BTreeMap<NodeId, Allocation>,
     /// The VMs that this scheduler has placed elsewhere than the state has them.
@@ -200,7 +193,13 @@ impl<'a> VmScheduler<'a> {
             insert_symmetric(&mut anti_affinity, vm.id, &vm.placement.apart_from);
             insert_symmetric(&mut affinity, vm.id, &vm.placement.together_with);
         }
-        Self { state, unresponsive, allocated, assigned: BTreeMap::new(), destination, anti_affinity, affinity }
+        let facts = HostFacts::NONE;
+        Self { state, facts, unresponsive, allocated, assigned: BTreeMap::new(), destination, anti_affinity, affinity }
+    }
+
+    /// Makes it consider what the hosts have reported.
+    fn with_facts(self, facts: &'a HostFacts) -> Self {
+        Self { facts, ..self }
     }
 
     /// The target of `vm`'s migration, if one is active or queued.
@@ -228,6 +227,7 @@ impl<'a> VmScheduler<'a> {
             (PlacementBlockerKind::Apart, self.check_apart(guest, node)),
             (PlacementBlockerKind::Together, self.check_together(guest, node)),
             (PlacementBlockerKind::Qemu, check_has_qemu(node)),
+            (PlacementBlockerKind::Host, self.facts.start_blocker(node, guest.spec)),
             (PlacementBlockerKind::Volume, self.check_volumes(guest.spec)),
             (PlacementBlockerKind::Memory, self.check_memory(guest, node)),
         ];
@@ -454,71 +454,26 @@ impl<'a> VmScheduler<'a> {
         self.allocated.entry(to).or_default().add(&vm.spec);
     }
 
-    /// Where the protected VMs would go if `node` failed now, in the order of [`by_priority`].
-    #[must_use]
-    pub fn plan_failover(&self, node: NodeId) -> FailoverPlan {
-        self.plan_failover_of(&[node].into())
-    }
-
-    /// Predicts where the protected VMs would go if `nodes` failed together, and which would stay down.
-    fn plan_failover_of(&self, nodes: &BTreeSet<NodeId>) -> FailoverPlan {
-        // Each placed VM takes capacity from the next, so the plan is made on a copy, and important VMs choose first.
-        let mut simulated = self.clone();
-        simulated.unresponsive.extend(nodes);
-        // A VM that has only its secondary or its migration target on a failed node keeps running where it is.
-        let affected =
-            nodes.iter().flat_map(|node| self.state.vms_involving(*node).filter(|vm| vm.location() == *node));
-
-        let mut plan = FailoverPlan::default();
-        for vm in by_priority(affected.filter(|vm| must_survive(vm))) {
-            match simulated.fail_over(vm, nodes) {
-                VmFate::Continues(to) => plan.moved.push(PlannedMigration { vm: vm.id, from: vm.location(), to }),
-                VmFate::StaysDown(reason) => plan.stays_down.push((vm.id, reason)),
-            }
-        }
-        plan
-    }
-
-    /// Assigns a VM of one of the `failed` nodes to its next node, if it has one.
-    fn fail_over(&mut self, vm: &Vm, failed: &BTreeSet<NodeId>) -> VmFate {
-        // A secondary with a complete copy takes over. Such a VM needs no lease, so it is never restarted elsewhere
-        // automatically: its two hosts might still run it behind a partition (safety rule 6).
-        if let Some(pair) = &vm.pair
-            && pair.is_protecting
-        {
-            let secondary = pair.secondary.node;
-            if failed.contains(&secondary) {
-                return VmFate::StaysDown("its secondary would be lost, too".into());
-            }
-            // The memory of a secondary's copy is already counted.
-            self.assigned.insert(vm.id, secondary);
-            return VmFate::Continues(secondary);
-        }
-
-        let except = Some(vm.location());
-        let Some(to) = self.best_node(vm.into(), except) else {
-            return VmFate::StaysDown(self.explain_no_fit(vm.into(), except));
-        };
-        self.assign(vm, to);
-        VmFate::Continues(to)
-    }
-
     /// The blocker on the node that comes closest to being suitable for `guest`.
     #[must_use]
     pub fn explain_no_fit(&self, guest: VmToPlace<'_>, except: Option<NodeId>) -> String {
+        explain(self.nearest_blocker(guest, except))
+    }
+
+    fn nearest_blocker(&self, guest: VmToPlace<'_>, except: Option<NodeId>) -> Option<PlacementBlocker> {
         let others = self.state.hosts().filter(|node| Some(node.id) != except);
-        explain_nearest(others.map(|node| self.blockers(guest, node)))
+        nearest(others.map(|node| self.blockers(guest, node)))
     }
 
     /// Tells users why `vm` cannot live-migrate from `from`: the first blocker on the host that has the fewest.
     #[must_use]
     pub fn explain_no_live_fit(&self, vm: &Vm, from: NodeId) -> String {
         let others = self.state.hosts().filter(|node| node.id != from);
-        explain_nearest(others.map(|node| {
+        explain(nearest(others.map(|node| {
             let mut blockers = self.blockers(vm.into(), node);
             blockers.extend(self.live_blockers(vm, from, node.id));
             blockers
-        }))
+        })))
     }
 
     /// The node on which `vm` runs or starts, after the assignments so far.
@@ -609,12 +564,12 @@ fn check_has_qemu(node: &Node) -> Option<String> {
 }
 
 /// The first blocker of the node that has the fewest.
-fn explain_nearest(blockers_by_node: impl Iterator<Item = Vec<PlacementBlocker>>) -> String {
-    let fewest = blockers_by_node.min_by_key(Vec::len).unwrap_or_default();
-    match fewest.into_iter().next() {
-        Some(blocker) => blocker.message,
-        None => "there is no other node".into(),
-    }
+fn nearest(blockers_by_node: impl Iterator<Item = Vec<PlacementBlocker>>) -> Option<PlacementBlocker> {
+    blockers_by_node.min_by_key(Vec::len)?.into_iter().next()
+}
+
+fn explain(nearest: Option<PlacementBlocker>) -> String {
+    nearest.map_or_else(|| "there is no other node".into(), |blocker| blocker.message)
 }
 
 /// True if the VM runs, or is about to.
@@ -668,11 +623,6 @@ fn missing_capabilities(spec: &VmSpec, node: &Node) -> usize {
     let no_tpm = spec.tpm().is_some() && !facts.has_tpm();
     let no_uplink = node.lost_uplink_of(spec).is_some();
     unusable_nics + usize::from(no_uplink) + usize::from(too_few_cpus) + usize::from(no_firmware) + usize::from(no_tpm)
-}
-
-/// True if users want the VM back when its node is lost.
-fn must_survive(vm: &Vm) -> bool {
-    vm.protection != Protection::None && vm.desired == DesiredVmState::Running
 }
 
 /// The memory that a VM takes on its host, in MiB.

@@ -36,6 +36,7 @@ mod racks;
 mod rebuilds;
 mod reconfigure;
 mod recycle_bin;
+mod rehearsal;
 mod replicas;
 mod scheduler;
 mod shared_pools;

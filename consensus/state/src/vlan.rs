@@ -26,7 +26,7 @@ pub enum VlanValidationError {
 }
 
 /// The VLANs whose frames the guest sends and receives tagged on a NIC. As text: `10-30,40`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct VlanTrunk(Box<[(u16, u16)]>);
 
 impl VlanTrunk {

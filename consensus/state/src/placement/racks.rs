@@ -2,11 +2,10 @@
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
-    string::String,
     vec::Vec,
 };
 
-use super::{VmScheduler, VmToPlace, related_vms};
+use super::{Obstacle, VmScheduler, VmToPlace, related_vms};
 use crate::{
     ClusterState,
     ha_settings::is_storm,
@@ -25,7 +24,7 @@ pub enum RackRisk {
     /// All replicas of these volumes are in the rack, although they are on several nodes.
     Volumes(Vec<VolumeId>),
     /// These protected VMs would stay down, each for its reason.
-    Vms(Vec<(VmId, String)>),
+    Vms(Vec<(VmId, Obstacle)>),
 }
 
 impl ClusterState {
@@ -48,9 +47,7 @@ impl VmScheduler<'_> {
     pub fn rack_risks(&self, rack: &BTreeSet<NodeId>, voters: &BTreeSet<NodeId>) -> Vec<RackRisk> {
         let mut risks = Vec::new();
 
-        // A quorum is more than half of all voters, and those that are unresponsive already cannot help.
-        let remaining_voters = voters.difference(rack).filter(|node| !self.unresponsive.contains(node)).count();
-        if remaining_voters * 2 <= voters.len() {
+        if !self.keeps_quorum(rack, voters) {
             risks.push(RackRisk::Quorum);
         }
 
@@ -72,6 +69,12 @@ impl VmScheduler<'_> {
             risks.push(RackRisk::Vms(vms));
         }
         risks
+    }
+
+    /// True if more than half of the `voters` outlast `lost`. Those that are unresponsive already cannot help.
+    pub(super) fn keeps_quorum(&self, lost: &BTreeSet<NodeId>, voters: &BTreeSet<NodeId>) -> bool {
+        let remaining = voters.difference(lost).filter(|node| !self.unresponsive.contains(node)).count();
+        remaining * 2 > voters.len()
     }
 
     fn is_in_service(&self, node: &Node) -> bool {

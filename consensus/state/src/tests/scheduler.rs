@@ -197,7 +197,7 @@ fn insufficient_failover_capacity_is_reported() {
     }
     let loss = VmScheduler::new(&state, BTreeSet::new()).plan_failover(N1);
     assert!(loss.moved.is_empty() && loss.stays_down[0].0 == VmId(1), "{loss:?}");
-    assert!(loss.stays_down[0].1.contains("MiB of unallocated memory"), "{loss:?}");
+    assert!(loss.stays_down[0].1.message.contains("MiB of unallocated memory"), "{loss:?}");
 
     state.vms.get_mut(&VmId(3)).expect("vm3").spec.memory_mib = 1_000;
     let loss = VmScheduler::new(&state, BTreeSet::new()).plan_failover(N1);

@@ -79,7 +79,7 @@ pub enum ProblemCode {
     FailureStorm,
     /// VMs are kept off, because the cluster or a host that they need is shut down.
     ShutDown,
-    /// VMs could not restart elsewhere if their host failed.
+    /// Protected VMs would stay down or stall if a host failed.
     NoRestartTarget,
     /// A VM's host is down.
     VmHostDown,

@@ -9,6 +9,7 @@ use pollux_net::FrameCounters;
 use pollux_state::{
     id::{Generation, VmId, VolumeId},
     node::HostCapabilities,
+    placement::HostRequirement,
     vm::VmSpec,
 };
 use pollux_volume::VolumeProvider;
@@ -23,6 +24,9 @@ pub trait HostHypervisorBackend: GuestLauncher {
 
     /// The blockers that prevent a VM with this specification from running here.
     async fn blockers(&self, spec: &VmSpec) -> Vec<Blocker>;
+
+    /// Those of the `required` things that this host lacks, each with its first blocker.
+    async fn unmet_requirements(&self, required: Vec<HostRequirement>) -> Vec<(HostRequirement, Blocker)>;
 
     /// The first UEFI variables of an imported VM. `None`: this node has no such firmware.
     fn uefi_variables_for_import(&self, _secure_boot: bool) -> Option<Vec<u8>> {

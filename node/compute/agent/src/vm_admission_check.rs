@@ -11,6 +11,7 @@ use pollux_net::{BRIDGE_PORTS_MAX, BridgeMtu, UplinkProblem, UplinkStatus, VlanC
 use pollux_qemu::{MissingQemuCapability, QemuProbeError, missing_capabilities, qemu_version};
 use pollux_state::{
     id::MacAddr,
+    placement::HostRequirement,
     vm::{Nic, VmSpec},
 };
 use serde::{Deserialize, Serialize};
@@ -37,59 +38,64 @@ impl QemuGuestLauncher {
     /// The blockers that prevent a VM with this specification from running here.
     pub(super) async fn find_blockers(&self, spec: &VmSpec) -> Vec<Blocker> {
         let mut found = Vec::new();
-        for file in [&spec.kernel, &spec.initrd].into_iter().filter(|file| !file.is_empty()) {
-            if let Err(error) = tokio::fs::File::open(file).await {
-                found.push(Blocker::new("files", format!("{file} cannot be read there: {error}")));
-            }
+        // The NICs are checked together, because each takes a port of its bridge.
+        let is_network = |requirement: &&HostRequirement| matches!(requirement, HostRequirement::Network { .. });
+        for requirement in spec.host_requirements().iter().filter(|requirement| !is_network(requirement)) {
+            found.extend(self.check_requirement(requirement).await);
         }
-        if spec.firmware().is_some()
-            && let Err(why) = self.uefi(spec.secure_boot)
-        {
-            found.push(Blocker::new(FIRMWARE, why.to_string()));
-        }
-        if spec.tpm().is_some()
-            && let Err(why) = tpm::swtpm_path()
-        {
-            found.push(Blocker::new(TPM, why.to_string()));
-        }
-
         let nics: Vec<Nic> = spec.connected_nics().cloned().collect();
         found.extend(rtnl_lock_offload::run(move || network_blockers(&nics)).await);
-
         found.extend(memory_blocker(spec, self.reclaimable_mib()));
-        found.extend(self.hot_add_blocker(spec).await);
-        match self.qemu_blockers(spec).await {
-            Ok(missing) => found.extend(missing),
-            Err(error) => found.push(Blocker::new("qemu", error.to_string())),
-        }
         found
     }
 
-    /// A blocker if the VM has slots for more memory, and this QEMU cannot map a part of a file (ADR 0049).
-    async fn hot_add_blocker(&self, spec: &VmSpec) -> Option<Blocker> {
-        spec.max_memory_mib?;
+    /// The blockers for every VM with this requirement.
+    pub(super) async fn check_requirement(&self, requirement: &HostRequirement) -> Vec<Blocker> {
+        let blocker = match requirement {
+            HostRequirement::File(file) => {
+                let error = tokio::fs::File::open(file).await.err();
+                error.map(|error| Blocker::new("files", format!("{file} cannot be read there: {error}")))
+            }
+            HostRequirement::Firmware { secure_boot } => {
+                self.uefi(*secure_boot).err().map(|why| Blocker::new(FIRMWARE, why.to_string()))
+            }
+            HostRequirement::Tpm => tpm::swtpm_path().err().map(|why| Blocker::new(TPM, why.to_string())),
+            HostRequirement::MemoryHotAdd => self.hot_add_blocker().await,
+            HostRequirement::Network { bridge, mtu, vlan, trunk } => {
+                let nic = Nic { vlan: *vlan, trunk: trunk.clone(), ..Nic::new(MacAddr([0; 6]), bridge.clone(), *mtu) };
+                return rtnl_lock_offload::run(move || network_blockers(&[nic])).await;
+            }
+            HostRequirement::Machine { machine, cpu } => match self.qemu_blockers(machine, cpu).await {
+                Ok(missing) => return missing,
+                Err(error) => Some(Blocker::new("qemu", error.to_string())),
+            },
+        };
+        Vec::from_iter(blocker)
+    }
+
+    /// A blocker if this QEMU cannot map a part of a file, which slots for more memory need (ADR 0049).
+    async fn hot_add_blocker(&self) -> Option<Blocker> {
         let version = qemu_version(self.binary()).await.ok()?;
         if (version.major, version.minor) >= (8, 1) {
             return None;
         }
 
-        let name = &spec.name;
         let text = format!(
-            "memory hot-add needs QEMU 8.1, and it has {version}; `pollux vm set {name} --max-memory 0` turns it off"
+            "memory hot-add needs QEMU 8.1, and it has {version}; `pollux vm set NAME --max-memory 0` turns it off"
         );
         Some(Blocker::new("qemu", text))
     }
 
     /// The capabilities that this QEMU lacks. It is asked once for each build and each kind of machine.
-    async fn qemu_blockers(&self, spec: &VmSpec) -> Result<Vec<Blocker>, QemuProbeError> {
+    async fn qemu_blockers(&self, machine: &str, cpu: &str) -> Result<Vec<Blocker>, QemuProbeError> {
         let modified = tokio::fs::metadata(self.binary()).await.and_then(|file| file.modified()).ok();
-        let key = (modified, spec.machine.clone(), spec.cpu.clone());
+        let key = (modified, machine.to_owned(), cpu.to_owned());
         let mut cache = self.probe_cache.lock().await;
         if let Some(known) = cache.get(&key) {
             return Ok(known.clone());
         }
 
-        let missing = missing_capabilities(self.binary(), self.accelerator(), &spec.machine, &spec.cpu).await?;
+        let missing = missing_capabilities(self.binary(), self.accelerator(), machine, cpu).await?;
         let blocker = |lack| match lack {
             MissingQemuCapability::Machine(text) => Blocker::new("machine", text),
             MissingQemuCapability::Cpu(text) => Blocker::new("cpu", text),
@@ -180,8 +186,7 @@ fn bridge_blocker(nic: &Nic, free_ports: &mut BTreeMap<String, usize>) -> Option
         return Some(Blocker::new(NETWORK, format!("it has no bridge {}", nic.bridge)));
     };
     if *free == 0 {
-        let text =
-            format!("its bridge {} has no port for NIC {}: Linux allows {BRIDGE_PORTS_MAX}", nic.bridge, nic.mac);
+        let text = format!("its bridge {} has no port for another NIC: Linux allows {BRIDGE_PORTS_MAX}", nic.bridge);
         return Some(Blocker::new(NETWORK, text));
     }
     *free -= 1;

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use pollux_api::Blocker;
 use pollux_net::FrameCounters;
 use pollux_replication::{GuestResult, ReplicatedGuestError};
-use pollux_state::{node::HostCapabilities, vm::VmSpec};
+use pollux_state::{node::HostCapabilities, placement::HostRequirement, vm::VmSpec};
 use pollux_volume::VolumeProvider;
 
 use super::{
@@ -36,6 +36,10 @@ impl HostHypervisorBackend for WitnessPlatform {
 
     async fn blockers(&self, _: &VmSpec) -> Vec<Blocker> {
         vec![Blocker::new("witness", NO_VMS)]
+    }
+
+    async fn unmet_requirements(&self, required: Vec<HostRequirement>) -> Vec<(HostRequirement, Blocker)> {
+        required.into_iter().map(|requirement| (requirement, Blocker::new("witness", NO_VMS))).collect()
     }
 
     fn set_volume_provider(&self, _: Arc<dyn VolumeProvider>) {}

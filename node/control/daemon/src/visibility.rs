@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pollux_api::{ClusterView, ImportExportJobView};
+use pollux_api::{ClusterView, ImportExportJobView, Problem, ProblemCode, Subjects};
 use pollux_http::caller;
 use pollux_state::{
     ClusterState,
@@ -12,6 +12,8 @@ use pollux_state::{
     vm::Vm,
     volume::Volume,
 };
+
+use crate::{cluster_handle::DownNodes, name_list_format::format_names};
 
 /// True unless the user is limited to tags.
 pub(crate) fn everything() -> bool {
@@ -68,7 +70,7 @@ pub(crate) fn transfer(job: &ImportExportJobView) -> bool {
 }
 
 /// Removes what the cluster's status says about hidden objects. `healthy` still describes the whole cluster.
-pub(crate) fn restrict_status(state: &ClusterState, mut view: ClusterView) -> ClusterView {
+pub(crate) fn restrict_status(state: &ClusterState, down: &DownNodes, mut view: ClusterView) -> ClusterView {
     // Only a user who is limited to tags has anything hidden (safety rule 34).
     if everything() {
         return view;
@@ -77,13 +79,8 @@ pub(crate) fn restrict_status(state: &ClusterState, mut view: ClusterView) -> Cl
     let own: Vec<&Vm> = state.vms.values().filter(|candidate| vm(candidate)).collect();
     let names: BTreeSet<&String> = own.iter().map(|vm| &vm.spec.name).collect();
     let is_own_volume = |name: &String| state.volume_named(name).is_some_and(|found| volume(state, found));
-    view.problems.retain(|problem| {
-        let vms = &problem.subjects.vms;
-        let volumes = &problem.subjects.volumes;
-        // A problem without such subjects is a host's or the cluster's, and its text may list any VM.
-        let has_subjects = !vms.is_empty() || !volumes.is_empty();
-        has_subjects && vms.iter().all(|name| names.contains(name)) && volumes.iter().all(is_own_volume)
-    });
+    let own_part = |problem| restrict_problem(problem, |name| names.contains(name), is_own_volume);
+    view.problems = view.problems.into_iter().filter_map(own_part).collect();
 
     view.healing.retain(|task| task.vm.as_ref().is_some_and(|name| names.contains(name)));
     let user = caller::current().map(|user| user.name);
@@ -94,9 +91,39 @@ pub(crate) fn restrict_status(state: &ClusterState, mut view: ClusterView) -> Cl
     }
 
     view.vms = own.len() as u64;
-    // The cluster's count leaves out VMs on hosts that are down. It is capped, so that it reveals no other VMs.
-    let own_running = own.iter().filter(|vm| vm.phase.owner().is_some()).count();
+    // The cluster's count is lower without a quorum.
+    let own_running = own.iter().filter_map(|vm| vm.phase.owner()).filter(|owner| !down.contains(&owner.node)).count();
     view.vms_running = view.vms_running.min(own_running as u64);
     // These cover all VMs and volumes, and may name hidden ones.
     ClusterView { unprotected: None, racks: Vec::new(), notes: Vec::new(), ..view }
+}
+
+/// The part of a problem that concerns the caller's objects. The text of one that has other subjects too may name them,
+/// so it is replaced.
+fn restrict_problem(
+    problem: Problem,
+    is_own_vm: impl Fn(&String) -> bool,
+    is_own_volume: impl Fn(&String) -> bool,
+) -> Option<Problem> {
+    let all = &problem.subjects;
+    let vms: Vec<String> = all.vms.iter().filter(|name| is_own_vm(name)).cloned().collect();
+    let volumes: Vec<String> = all.volumes.iter().filter(|name| is_own_volume(name)).cloned().collect();
+    // A problem without such subjects is a host's or the cluster's, and its text may list any VM.
+    if vms.is_empty() && volumes.is_empty() {
+        return None;
+    }
+    if vms.len() == all.vms.len() && volumes.len() == all.volumes.len() {
+        return Some(problem);
+    }
+
+    let (kind, names, command) =
+        if vms.is_empty() { ("volume", &volumes, "volume show") } else { ("VM", &vms, "vm why") };
+    let cause = match all.nodes.first() {
+        Some(node) if problem.code == ProblemCode::NodeDown => format!("node {node} is down"),
+        Some(_) | None => format!("the cluster has the problem {}", serde_json::json!(problem.code)),
+    };
+    let what = format!("{cause}, which affects {}", format_names(kind, names.iter().map(String::as_str)));
+    let todo = format!("see `pollux {command} {}`, and tell an admin", names.first()?);
+    let subjects = Subjects { nodes: all.nodes.clone(), vms, volumes, pools: Vec::new() };
+    Some(Problem { subjects, ..Problem::new(problem.code, what, todo) })
 }

@@ -76,9 +76,10 @@ impl ClusterOverview {
             Protection::Lockstep => {
                 vm.secondary.as_ref().is_some_and(|secondary| secondary.protects && is_up(&secondary.node))
             }
-            Protection::Restart => !self.cluster.cannot_restart.contains(&vm.name),
+            Protection::Restart => true,
         };
-        has_target && !vm.at_risk && vm.node.as_ref().is_some_and(is_up)
+        let is_exposed = vm.at_risk || self.cluster.cannot_restart.contains(&vm.name);
+        has_target && !is_exposed && vm.node.as_ref().is_some_and(is_up)
     }
 
     /// True if the leader has reported which nodes are up.

@@ -30,6 +30,7 @@ use pollux_replication::{
 use pollux_state::{
     id::{Generation, VmId, VolumeId},
     node::HostCapabilities,
+    placement::HostRequirement,
     vm::{HotpluggableDevice, VmSpec},
 };
 use pollux_volume::VolumeProvider;
@@ -169,6 +170,11 @@ impl HostHypervisorBackend for FakeHost {
         let _ =
             self.hosts.state.subscribe().wait_for(|state| state.stall_checks_for.as_ref() != Some(&spec.name)).await;
         self.hosts.state.borrow().blockers.get(&self.node).cloned().unwrap_or_default()
+    }
+
+    async fn unmet_requirements(&self, required: Vec<HostRequirement>) -> Vec<(HostRequirement, Blocker)> {
+        let first = self.hosts.state.borrow().blockers.get(&self.node).and_then(|blockers| blockers.first().cloned());
+        required.into_iter().filter_map(|requirement| Some((requirement, first.clone()?))).collect()
     }
 
     fn uefi_variables_for_import(&self, _secure_boot: bool) -> Option<Vec<u8>> {

@@ -45,6 +45,7 @@ mod private_access;
 mod process_harness;
 mod readdress;
 mod rebuild;
+mod rehearsal;
 mod request_limits;
 mod single_sign_on;
 mod stale_reads;

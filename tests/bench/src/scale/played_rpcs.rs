@@ -38,6 +38,7 @@ enum Request {
     Usage,
     Port,
     CanRun(IgnoredAny),
+    UnmetRequirements(IgnoredAny),
     Reach(IgnoredAny),
 }
 
@@ -76,7 +77,7 @@ impl PlayedService {
                 json!({ "host": usage, "vms": vms })
             }
             Request::Port => json!({ "Err": "this host is played" }),
-            Request::CanRun(IgnoredAny) => json!([]),
+            Request::CanRun(IgnoredAny) | Request::UnmetRequirements(IgnoredAny) => json!([]),
             Request::Reach(IgnoredAny) => json!({ "cut_off": {}, "held_back_ms": 0 }),
         }
     }

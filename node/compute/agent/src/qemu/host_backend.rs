@@ -17,6 +17,7 @@ use pollux_replication::{GuestResult, ReplicatedGuestError};
 use pollux_state::{
     id::VmId,
     node::{HostCapabilities, HostTscInfo},
+    placement::HostRequirement,
     vm::VmSpec,
 };
 use pollux_volume::VolumeProvider;
@@ -160,6 +161,15 @@ impl HostHypervisorBackend for QemuGuestLauncher {
 
     async fn blockers(&self, spec: &VmSpec) -> Vec<Blocker> {
         self.find_blockers(spec).await
+    }
+
+    async fn unmet_requirements(&self, required: Vec<HostRequirement>) -> Vec<(HostRequirement, Blocker)> {
+        let mut unmet = Vec::new();
+        for requirement in required {
+            let first = self.check_requirement(&requirement).await.into_iter().next();
+            unmet.extend(first.map(|blocker| (requirement, blocker)));
+        }
+        unmet
     }
 
     fn uefi_variables_for_import(&self, secure_boot: bool) -> Option<Vec<u8>> {

@@ -4,12 +4,11 @@ use pollux_api::{FaultKind, InjectFault, StorageFaultTarget, VmFate, VmForecast}
 use pollux_state::{
     ClusterState,
     id::NodeId,
-    placement::VmScheduler,
+    placement::FailoverPlan,
     vm::{Protection, Vm},
 };
 
 use super::target::FaultTarget;
-use crate::cluster_handle::DownNodes;
 
 /// The highest packet loss and delay that stopped no VM in a lab. Beyond them the forecast is that of a total failure.
 const TOLERATED_LOSS_PERCENT: u8 = 25;
@@ -45,11 +44,11 @@ fn impact(request: &InjectFault) -> Option<NodeFaultImpact> {
     }
 }
 
-/// The affected VMs by name, given the unresponsive nodes in `down`. Assumes a lasting fault: one that ends before
-/// peers notice causes no failover.
+/// The affected VMs by name, given the `failover` that the target's loss would cause. Assumes a lasting fault: one that
+/// ends before peers notice causes none.
 pub(super) fn vms(
     state: &ClusterState,
-    down: DownNodes,
+    failover: &FailoverPlan,
     target: FaultTarget<'_>,
     request: &InjectFault,
 ) -> Vec<VmForecast> {
@@ -60,10 +59,8 @@ pub(super) fn vms(
     let Some(impact) = impact(request) else { return Vec::new() };
 
     let node = target.node.id;
-    // The scheduler tells where each VM would run if this node were lost.
-    let failover = VmScheduler::new(state, down).plan_failover(node);
     let predict = |vm: &Vm| {
-        let new_host = failover.moved.iter().find(|step| step.vm == vm.id).and_then(|step| state.name_of(step.to));
+        let new_host = failover.new_host(vm.id).and_then(|to| state.name_of(to));
         let fate = fate(state, vm, node, impact, new_host.is_some())?;
         let to = if matches!(fate, VmFate::Continues | VmFate::Restarts) { new_host } else { None };
         Some(VmForecast { vm: vm.spec.name.clone(), fate, to: to.map(str::to_owned) })

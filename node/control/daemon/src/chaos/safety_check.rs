@@ -9,7 +9,7 @@ use pollux_state::{
 };
 
 use super::{forecast, target::FaultTarget};
-use crate::{cluster_handle::down_from_views, services::ChaosService};
+use crate::services::ChaosService;
 
 /// Refuses a fault for the first problem that the request does not accept.
 pub(super) fn check_safety(FaultForecast { node, problems, .. }: FaultForecast) -> Result<(), ApiError> {
@@ -32,9 +32,10 @@ impl ChaosService {
         target: FaultTarget<'_>,
         request: &InjectFault,
     ) -> Result<FaultForecast, ApiError> {
-        let cluster = self.monitoring.cluster_status().await?;
-        let vms = forecast::vms(state, down_from_views(&cluster.nodes), target, request);
+        let (cluster, mut rehearsal) = self.monitoring.rehearsed_status().await?;
         let node = target.node;
+        let failover = rehearsal.nodes.remove(&node.id).unwrap_or(rehearsal.present);
+        let vms = forecast::vms(state, &failover, target, request);
         // Existing problems block a fault too: the cluster should be healthy before it is tested.
         let mut problems = cluster.problems;
         // `may_lose` is the number of voters that can still fail without ending the quorum.

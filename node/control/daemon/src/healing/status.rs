@@ -13,7 +13,7 @@ use pollux_state::{
     feature_level::HEALING_SINCE,
     id::{NodeId, VmId, VolumeId},
     operation::{Operation, OperationKind},
-    placement::{RackRisk, VmScheduler},
+    placement::{RackRisk, Rehearsal},
     volume::Volume,
 };
 
@@ -158,10 +158,8 @@ fn blocked_rebuilds(state: &ClusterState, waiting: &BTreeMap<VolumeId, RebuildWa
 }
 
 /// The racks, each with the effects of its loss.
-pub(crate) fn racks(state: &ClusterState, down: &BTreeSet<NodeId>, voters: &BTreeSet<NodeId>) -> Vec<RackView> {
-    // Built only on first use, so a cluster without racks does not pay for it.
-    let scheduler = std::cell::LazyCell::new(|| VmScheduler::new(state, down.clone()));
-    let describe = |risk| match risk {
+pub(crate) fn racks(state: &ClusterState, rehearsal: &Rehearsal) -> Vec<RackView> {
+    let describe = |risk: &RackRisk| match risk {
         RackRisk::Quorum => "the cluster loses its quorum".to_owned(),
         RackRisk::Storm => "more than a third of the nodes fail together, which suspends healing".to_owned(),
         RackRisk::Volumes(ids) => {
@@ -170,12 +168,12 @@ pub(crate) fn racks(state: &ClusterState, down: &BTreeSet<NodeId>, voters: &BTre
         }
         RackRisk::Vms(vms) => {
             let names = vms.iter().filter_map(|(id, _)| state.vms.get(id)).map(|vm| vm.spec.name.as_str());
-            format!("{} cannot restart ({})", format_names("VM", names), vms.first().map_or("", |(_, why)| why))
+            format!("{} cannot run ({})", format_names("VM", names), vms.first().map_or("", |(_, why)| &why.message))
         }
     };
     let views = state.racks().into_iter().map(|(name, nodes)| RackView {
         name: name.into(),
-        risks: scheduler.rack_risks(&nodes, voters).into_iter().map(describe).collect(),
+        risks: rehearsal.racks.get(name).into_iter().flatten().map(describe).collect(),
         nodes: nodes.into_iter().map(|node| state.node_name(node)).collect(),
     });
     views.collect()

@@ -62,7 +62,7 @@ metrics! {
     VMS = Gauge "pollux_vms" ["phase"] "VMs of the cluster by ownership, as known on this node.";
     VMS_HERE = Gauge "pollux_vms_here" ["runtime"] "VMs that this node owns, by their current state.";
     VMS_FAILING = Gauge "pollux_vms_failing" [""] "VMs of the cluster that should run but fail to start.";
-    VMS_AT_RISK = Gauge "pollux_vms_at_risk" [""] "Running VMs of the cluster that are to be protected, but would not survive the loss of their host now.";
+    VMS_AT_RISK = Gauge "pollux_vms_at_risk" [""] "Running VMs of the cluster that are to be protected, but would not survive the loss of a host now. Only the leader also asks the hosts what they lack.";
     VMS_UNPROTECTED = Gauge "pollux_vms_unprotected_seconds" ["period"] "Summed time for which the existing VMs were at risk: since midnight UTC (today), and overall (total).";
     VMS_PROTECTED = Gauge "pollux_vms_protected" ["kind"] "VMs of the cluster that are to survive the loss of their host.";
     FAILOVER_PROVEN = Gauge "pollux_failover_proven_timestamp_seconds" ["kind"] "Time at which a VM of the cluster last survived the loss of its host, in seconds since 1970; 0: never.";

@@ -7,12 +7,12 @@ use pollux_healing::Observations;
 use pollux_leader::NodeHealthMap;
 use pollux_pools::PoolUsage;
 use pollux_raft::ConsensusStatus;
-use pollux_state::{ClusterState, node::Node};
+use pollux_state::{ClusterState, node::Node, placement::Rehearsal};
 
 use super::{panics, problems};
 use crate::{
     cluster_handle::{ClusterHandle, DownNodes, READ_MS_MAX, down_nodes},
-    healing::status as healing,
+    healing::{rehearsal, status as healing},
     lifecycle::poisonous_entry,
     nodes::{clock_skew, links},
     services::MonitoringService,
@@ -31,11 +31,17 @@ struct ClusterReports {
     pools: Vec<PoolUsage>,
     compared: LatestComparisons,
     reported: Vec<Problem>,
+    rehearsal: Rehearsal,
 }
 
 impl MonitoringService {
     /// Gathers the nodes' reports, and builds `pollux cluster status` from them. It works without a quorum, too.
     pub(crate) async fn cluster_status(&self) -> Result<ClusterView, ApiError> {
+        Ok(self.rehearsed_status().await?.0)
+    }
+
+    /// The same, with the rehearsal that it reports.
+    pub(crate) async fn rehearsed_status(&self) -> Result<(ClusterView, Rehearsal), ApiError> {
         // This read succeeds only if a majority confirms the leader. Only such a leader can judge the nodes' health.
         let quorum = self.cluster.consensus.linearizable_read(Duration::from_millis(READ_MS_MAX)).await.is_ok();
         let health = if quorum { self.cluster.health().await } else { None };
@@ -45,22 +51,32 @@ impl MonitoringService {
         let down = down_nodes(health.as_ref());
 
         let mut seen = self.healing.observations(&health);
-        let (pools, compared, reported) = tokio::join!(
-            self.healing.pool_reports(&state, &seen),
+        let (rehearsed, compared, reported) = tokio::join!(
+            self.healing.rehearse(&state, &seen),
             self.volumes.latest_comparisons(&state, &down),
             self.reported_problems(&state, &down)
         );
+        let (rehearsal, pools) = rehearsed?;
         // These observations feed the healing plans, which are not computed while the nodes' health is unknown.
         if !seen.nodes.is_empty() {
             self.healing.add_storage_observations(&state, &pools, &mut seen).await;
         }
 
-        let reports =
-            ClusterReports { state, applied: view.applied, consensus, quorum, health, seen, pools, compared, reported };
+        let reports = ClusterReports {
+            state,
+            applied: view.applied,
+            consensus,
+            quorum,
+            health,
+            seen,
+            pools,
+            compared,
+            reported,
+            rehearsal,
+        };
         let cluster = self.cluster.clone();
-        let state = reports.state.clone();
         // The work grows with the cluster, so it runs off the async runtime. A user with limits gets only their part.
-        pollux_http::blocking(move || crate::visibility::restrict_status(&state, reports.evaluate(&cluster))).await
+        pollux_http::blocking(move || reports.evaluate(&cluster)).await
     }
 
     /// Problems that the nodes report: stalled VMs, unsaved firmware variables, disconnected NICs, failed links,
@@ -88,8 +104,8 @@ impl MonitoringService {
 
 impl ClusterReports {
     /// Turns the gathered reports into the status. The cluster is healthy if no check finds a problem.
-    fn evaluate(self, cluster: &ClusterHandle) -> ClusterView {
-        let Self { state, applied, consensus, quorum, health, seen, pools, compared, reported } = self;
+    fn evaluate(self, cluster: &ClusterHandle) -> (ClusterView, Rehearsal) {
+        let Self { state, applied, consensus, quorum, health, seen, pools, compared, reported, rehearsal } = self;
         let builder = ApiViewBuilder { state: &state, consensus: &consensus, health: health.as_ref() };
         let mut nodes: Vec<NodeView> = state.nodes.values().map(|node| builder.node(node)).collect();
         nodes.sort_by(|left, right| left.name.cmp(&right.name));
@@ -97,11 +113,9 @@ impl ClusterReports {
 
         let space = storage::space_by_pool(&pools);
         let planned = healing::healing_status(&state, &seen);
-        // `gaps` are reasons why a failed host's VMs would not restart elsewhere.
-        let (gaps, cannot_restart) = problems::ha_problems(&state, &down, cluster.wall.now());
         let found = [
             poisonous_entry::stuck_peer_problems(&state, &cluster.consensus.stuck_peers()),
-            problems::collect(&state, &consensus, &nodes, quorum),
+            problems::collect(&state, &consensus, &nodes, quorum, &rehearsal.present),
             storage::volume_problems(&state, &down, &pools),
             planned.problems,
             storage::failed_pool_problems(&state, &pools),
@@ -109,7 +123,8 @@ impl ClusterReports {
             storage::scrub_problems(&state, &compared),
             crate::backups::problems(&state, cluster.wall.now()),
             reported,
-            gaps,
+            problems::suspension_problem(&state, &down, cluster.wall.now()).into_iter().collect(),
+            rehearsal::problems(&state, &rehearsal, crate::visibility::vm),
         ];
         let found: Vec<Problem> = found.into_iter().flatten().chain(crate::notifications::problems(&state)).collect();
 
@@ -117,7 +132,7 @@ impl ClusterReports {
         // Without a quorum, this node can only vouch for itself.
         let running =
             owners.filter(|owner| !down.contains(&owner.node) && (quorum || owner.node == cluster.identity.node()));
-        ClusterView {
+        let view = ClusterView {
             id: cluster.identity.cluster().to_string(),
             healthy: found.is_empty(),
             answered_by: cluster.identity.name().to_owned(),
@@ -134,13 +149,14 @@ impl ClusterReports {
             vms_running: running.count() as u64,
             nodes,
             problems: found,
-            cannot_restart,
+            cannot_restart: rehearsal::exposed_vms(&state, &rehearsal),
             failovers: builder.failovers(),
             unprotected: unprotected(state.vms.values(), pollux_stamps::host_ms()),
             healing: planned.tasks,
-            racks: healing::racks(&state, &down, &consensus.voters.iter().copied().collect()),
+            racks: healing::racks(&state, &rehearsal),
             notes: healing::notes(&state, &down),
             transfers: storage::transfers::durable_job::running_transfers(&state),
-        }
+        };
+        (crate::visibility::restrict_status(&state, &down, view), rehearsal)
     }
 }

@@ -1,6 +1,6 @@
 //! Collects the daemon's Prometheus metrics: some are sampled per scrape, others counted as events happen.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use pollux_api::VmRunStateView;
 use pollux_link::TrafficClass;
@@ -8,6 +8,7 @@ use pollux_raft::{ConsensusStatus, RaftRole};
 use pollux_stamps::host_ms;
 use pollux_state::{
     ClusterState,
+    id::VmId,
     vm::{DesiredVmState, Protection, Vm, VmOwnershipPhase, VmStopCause},
 };
 
@@ -86,8 +87,10 @@ async fn collect(service: &MonitoringService) -> MetricsSample {
 
     sample_failovers(&state, &mut sample);
     sample.unprotected = views::unprotected(state.vms.values(), host_ms()).unwrap_or_default();
+    let exposed = if status.role == RaftRole::Leader { exposed_vms(service, &state).await } else { BTreeSet::new() };
     for vm in state.vms.values() {
-        count_vm(&state, vm, &mut sample);
+        count_vm(vm, &mut sample);
+        sample.at_risk += u64::from(state.is_unprotected(vm) || exposed.contains(&vm.id));
         // Every node counts all VMs of the cluster, but only the owner has a guest to measure.
         if vm.phase.owner().is_some_and(|owner| owner.node == me) {
             sample_local_guest(service, vm, &mut sample).await;
@@ -102,6 +105,16 @@ async fn collect(service: &MonitoringService) -> MetricsSample {
         sample.peers.insert(label, connected);
     }
     sample
+}
+
+/// The VMs that would not survive the loss of some node. That asks every host, so only the leader does it.
+async fn exposed_vms(service: &MonitoringService, state: &ClusterState) -> BTreeSet<VmId> {
+    if state.vms.values().all(|vm| vm.protection == Protection::None) {
+        return BTreeSet::new();
+    }
+    let seen = service.healing.observations(&service.cluster.health().await);
+    let rehearsed = service.healing.rehearse(state, &seen).await;
+    rehearsed.map(|(rehearsal, _)| rehearsal.exposed_vms()).unwrap_or_default()
 }
 
 /// The resident anonymous memory of this process.
@@ -143,9 +156,8 @@ fn sample_failovers(state: &ClusterState, sample: &mut MetricsSample) {
 }
 
 /// Adds a VM to the cluster-wide counts.
-fn count_vm(state: &ClusterState, vm: &Vm, sample: &mut MetricsSample) {
+fn count_vm(vm: &Vm, sample: &mut MetricsSample) {
     *sample.phases.entry(phase_label(vm)).or_default() += 1;
-    sample.at_risk += u64::from(state.is_unprotected(vm));
     match vm.protection {
         Protection::None => {}
         Protection::Lockstep => *sample.protected.entry("lockstep").or_default() += 1,

@@ -1,9 +1,6 @@
 //! Problems of the cluster, worst first, and their remedies.
 
-use std::{
-    cell::LazyCell,
-    collections::{BTreeMap, BTreeSet},
-};
+use std::collections::BTreeMap;
 
 use pollux_api::{NodeHealthView, NodeRole, NodeView, Problem, ProblemCode, RaftLogHealthView};
 use pollux_raft::ConsensusStatus;
@@ -12,12 +9,13 @@ use pollux_state::{
     ClusterState, Refusal, UnixMs,
     ha_settings::HaSuspension,
     id::{NodeId, VmId},
-    placement::{VmScheduler, candidate_has_replicas},
+    placement::{FailoverPlan, VmScheduler, candidate_has_replicas},
     vm::{DesiredVmState, Protection, Vm, VmOwnershipPhase, VmStopCause},
 };
 
 use crate::{
     cluster_handle::{DownNodes, down_from_views},
+    healing::rehearsal::remedy,
     name_list_format::format_names,
     nodes::dead_host_problems::{END_FAULT_ADVICE, down_state, node_down_problem, runs_on, starts_on},
     peers::rpc::GuestProblems,
@@ -37,11 +35,12 @@ pub(crate) fn collect(
     status: &ConsensusStatus,
     nodes: &[NodeView],
     quorum: bool,
+    recovery: &FailoverPlan,
 ) -> Vec<Problem> {
     let down = down_from_views(nodes);
     let mut problems = log_problems(state, status, quorum);
     problems.extend(crate::nodes::cluster_shutdown::problem(state));
-    problems.extend(node_problems(state, nodes, &down));
+    problems.extend(node_problems(state, nodes, &down, recovery));
     problems.extend(crate::nodes::uplink_monitor::problems(state, &down));
     problems.extend(crate::vms::guards::undecided_problem(state));
     problems.extend(vm_problems(state, &down));
@@ -78,10 +77,8 @@ fn log_problems(state: &ClusterState, status: &ConsensusStatus, quorum: bool) ->
 }
 
 /// The problems of each node: an injected fault, its log, its heartbeats and missing host features.
-fn node_problems(state: &ClusterState, nodes: &[NodeView], down: &DownNodes) -> Vec<Problem> {
+fn node_problems(state: &ClusterState, nodes: &[NodeView], down: &DownNodes, recovery: &FailoverPlan) -> Vec<Problem> {
     let mut problems = Vec::new();
-    // For all VMs of dead hosts, if there are any.
-    let scheduler = LazyCell::new(|| VmScheduler::new(state, down.clone()));
     for node in nodes {
         let name = &node.name;
         let mut report = |code, what: String, hint: &str| problems.push(Problem::new(code, what, hint).nodes([name]));
@@ -118,7 +115,7 @@ fn node_problems(state: &ClusterState, nodes: &[NodeView], down: &DownNodes) -> 
                 );
             }
             NodeHealthView::Down => {
-                problems.push(node_down_problem(state, node, down, &scheduler));
+                problems.push(node_down_problem(state, node, down, recovery));
                 // Its other problems do not matter now.
                 continue;
             }
@@ -227,16 +224,6 @@ fn risk_reason(state: &ClusterState, vm: &Vm) -> (String, &'static str) {
     ("no other node has a copy".to_owned(), hint)
 }
 
-/// The problem of a VM whose restart protection lacks a second copy of a volume.
-pub(crate) fn cannot_restart(state: &ClusterState, vm: &Vm) -> Option<Problem> {
-    let name = &vm.spec.name;
-    let volume = &state.restart_blocker(vm)?.name;
-    let what = format!("VM {name} is not protected: volume {volume} is in sync on one node only");
-    let hint =
-        format!("wait for a replica that is catching up, or add one: `pollux volume replica add {volume} NODE:POOL`");
-    Some(Problem::new(ProblemCode::VmUnprotected, what, hint).vms([name]))
-}
-
 /// The problem of a cluster in which no node has the CA key (`holds_ca_key`).
 fn ca_key_problem(state: &ClusterState) -> Option<Problem> {
     if state.nodes.values().any(|node| node.holds_ca_key) {
@@ -248,25 +235,35 @@ fn ca_key_problem(state: &ClusterState) -> Option<Problem> {
     Some(Problem::new(ProblemCode::NoCaKey, what, hint))
 }
 
-/// The problem of a VM whose host is down, and its remedy.
+/// The problem of a VM whose host is down, and its remedy, as far as the log alone tells.
 pub(crate) fn lost_host(state: &ClusterState, vm: &Vm, down: &DownNodes) -> Option<Problem> {
+    vm.phase.owner().filter(|owner| down.contains(&owner.node))?;
+    lost_host_in(state, vm, down, &VmScheduler::new(state, down.clone()).plan_recovery(host_ms()))
+}
+
+/// The same by a plan for the `recovery` from the loss of the nodes that are `down`.
+pub(crate) fn lost_host_in(
+    state: &ClusterState,
+    vm: &Vm,
+    down: &DownNodes,
+    recovery: &FailoverPlan,
+) -> Option<Problem> {
     let host = vm.phase.owner().filter(|owner| down.contains(&owner.node))?.node;
     let name = &vm.spec.name;
     let host_name = state.name_of(host).unwrap_or_default();
     let what = format!("VM {name} was on node {host_name}, which is {}", down_state(state, host));
     let problem = |what, hint: &str| Problem::new(ProblemCode::VmHostDown, what, hint).vms([name]).nodes([host_name]);
 
+    if let Some(to) = recovery.new_host(vm.id) {
+        let how = if vm.has_synced_secondary() { "continues" } else { "restarts" };
+        return Some(problem(what, &format!("none: the VM {how} on {}", state.node_name(to))));
+    }
     // A VM restarts elsewhere only if its owner has promised to obey a lease (safety rule 6).
-    if vm.committed_to_lease && vm.needs_lease() {
-        let scheduler = VmScheduler::new(state, down.clone());
-        // `Some(host)` excludes the lost host from the choice.
-        return Some(match scheduler.best_node(vm.into(), Some(host)) {
-            Some(_) => problem(what, "none: the VM restarts on another node, unless a problem below prevents it"),
-            None => problem(
-                format!("{what}, and no other node can start it: {}", scheduler.explain_no_fit(vm.into(), Some(host))),
-                "fix the cause; the VM then starts automatically",
-            ),
-        });
+    if let Some(obstacle) = recovery.obstacle(vm.id)
+        && vm.committed_to_lease
+    {
+        let hint = format!("bring {host_name} back, or {}; the VM then starts automatically", remedy(state, obstacle));
+        return Some(problem(format!("{what}, and cannot restart elsewhere: {}", obstacle.message), &hint));
     }
 
     // The guest may still run behind a partition, so only an operator can release it for another node.
@@ -289,18 +286,14 @@ pub(crate) fn on_faulty_host(state: &ClusterState, vm: &Vm, down: &DownNodes) ->
     Some(Problem::new(ProblemCode::FaultInjected, what, END_FAULT_ADVICE).vms([name]).nodes([host]))
 }
 
-/// Gaps in HA: restarts are suspended, or no node could take a failed host's VMs. Also returns those VMs' names.
-pub(crate) fn ha_problems(state: &ClusterState, down: &DownNodes, now: UnixMs) -> (Vec<Problem>, Vec<String>) {
+/// The problem of suspended healing, if the cluster has anything to heal.
+pub(crate) fn suspension_problem(state: &ClusterState, down: &DownNodes, now: UnixMs) -> Option<Problem> {
     let rebuilds =
         state.settings.rebuild_after_ms().is_some() && state.volumes.values().any(|volume| volume.replicas.len() > 1);
-    // The cluster would neither rebuild a replica nor restart a VM, so there is no gap to report.
     if !rebuilds && !state.vms.values().any(|vm| vm.protection != Protection::None) {
-        return (Vec::new(), Vec::new());
+        return None;
     }
-
-    let suspended = state.healing_suspension(down, now).and_then(|suspension| ha_suspended(suspension, now));
-    let (no_capacity, vms) = restart_capacity(state, down);
-    (suspended.into_iter().chain(no_capacity).collect(), vms)
+    ha_suspended(state.healing_suspension(down, now)?, now)
 }
 
 /// The problem for suspended healing. In a storm, so many nodes are unresponsive at once that the network is suspect.
@@ -326,39 +319,6 @@ fn ha_suspended(suspension: HaSuspension, now: UnixMs) -> Option<Problem> {
             "check the hosts; if they are really off: `pollux cluster resume-healing --despite-storm 30m`",
         ),
     })
-}
-
-/// Nodes whose VMs could not restart elsewhere, and those VMs.
-fn restart_capacity(state: &ClusterState, down: &DownNodes) -> (Vec<Problem>, Vec<String>) {
-    let scheduler = VmScheduler::new(state, down.clone());
-    // The reason, the nodes whose loss would be too much, and the VMs that could not restart.
-    let mut losses: Vec<(String, Vec<&str>, BTreeSet<&str>)> = Vec::new();
-    for node in state.nodes.values().filter(|node| !down.contains(&node.id)) {
-        // Simulates the loss of this node. `loss.stays_down` has the VMs that would find no other host, each with the
-        // reason.
-        let loss = scheduler.plan_failover(node.id);
-        let Some((_, detail)) = loss.stays_down.first() else { continue };
-        let vms = loss.stays_down.iter().filter_map(|(vm, _)| state.vms.get(vm)).map(|vm| vm.spec.name.as_str());
-        // While hosts are down the loss of any other is likely to be too much, for the same reason.
-        match losses.iter_mut().find(|(known, ..)| !down.is_empty() && known == detail) {
-            Some((_, nodes, all)) => {
-                nodes.push(&node.name);
-                all.extend(vms);
-            }
-            None => losses.push((detail.clone(), vec![node.name.as_str()], vms.collect())),
-        }
-    }
-
-    let all = losses.iter().flat_map(|(.., vms)| vms).map(|name| (*name).to_owned()).collect();
-    let report = losses.into_iter().map(|(detail, nodes, vms)| {
-        let names = format_names("VM", vms.iter().copied());
-        let what = format!("if node {} is lost, {names} cannot restart: {detail}", nodes.join(" or "));
-        let hint = "depending on that reason, give the volumes a replica on another node (`pollux volume replica \
-                    add`), free memory there, change the affinity rules (`pollux vm place`), or disable the \
-                    protection of less important VMs (`pollux vm protect NAME none`)";
-        Problem::new(ProblemCode::NoRestartTarget, what, hint).nodes(nodes).vms(vms)
-    });
-    (report.collect(), all)
 }
 
 /// Hosts whose VMs may use more memory than there is. That is allowed, because few VMs use all of theirs at once; if

@@ -7,7 +7,7 @@ use pollux_state::{
     chaos::InjectedFault,
     id::NodeId,
     node::Node,
-    placement::VmScheduler,
+    placement::FailoverPlan,
     vm::{DesiredVmState, Vm, VmOwnershipPhase},
 };
 
@@ -26,17 +26,17 @@ pub(crate) fn down_state(state: &ClusterState, node: NodeId) -> String {
     state.chaos.fault_of(node, host_ms()).map_or_else(|| "down".to_owned(), InjectedFault::describe)
 }
 
-/// The problem of a node that is down. `down` has all such nodes.
+/// The problem of a node that is down. `down` has all such nodes, and `recovery` the plan for their VMs.
 pub(crate) fn node_down_problem(
     state: &ClusterState,
     node: &NodeView,
     down: &DownNodes,
-    scheduler: &VmScheduler<'_>,
+    recovery: &FailoverPlan,
 ) -> Problem {
     let id = NodeId(node.id);
     let silent = node.silent_ms.unwrap_or_default() / 1000;
     let mut what = format!("node {} is {}: no heartbeat for {silent} s", node.name, down_state(state, id));
-    let vms = affected_vms(state, id, down, scheduler);
+    let vms = affected_vms(state, id, recovery);
     let volumes = affected_volumes(state, id, down);
     for (kind, effects) in [("VM", &vms), ("volume", &volumes)] {
         for (effect, names) in effects.iter().filter(|(_, names)| !names.is_empty()) {
@@ -89,37 +89,29 @@ pub(crate) fn check_name_of_dead_node(state: &ClusterState, name: &str) -> Resul
 }
 
 /// The effects on VMs that depend on the node.
-fn affected_vms<'a>(
-    state: &'a ClusterState,
-    node: NodeId,
-    down: &DownNodes,
-    scheduler: &VmScheduler<'_>,
-) -> FailureEffects<'a> {
+fn affected_vms<'a>(state: &'a ClusterState, node: NodeId, recovery: &FailoverPlan) -> FailureEffects<'a> {
     let mut off = Vec::new();
     let mut restart = Vec::new();
     let mut wait = Vec::new();
     let mut failing_over = Vec::new();
     let mut unprotected = Vec::new();
-    let mut reason = String::new();
+    let mut reason = "";
 
     let secondary_of = |vm: &Vm| vm.pair.as_ref().map(|pair| pair.secondary.node);
     for vm in state.vms_involving(node) {
         let name = vm.spec.name.as_str();
-        if runs_on(vm, node) {
-            // Without a live secondary to take over, a VM restarts elsewhere only if it is protected and its owner has
-            // promised to stop when its lease expires (`committed_to_lease`, safety rule 6).
-            if vm.has_synced_secondary() && secondary_of(vm).is_some_and(|secondary| !down.contains(&secondary)) {
-                failing_over.push(name);
-            } else if !(vm.committed_to_lease && vm.needs_lease()) {
-                off.push(name);
-            } else if scheduler.best_node(vm.into(), Some(node)).is_some() {
-                restart.push(name);
-            } else {
-                reason = scheduler.explain_no_fit(vm.into(), Some(node));
-                wait.push(name);
+        if runs_on(vm, node) || starts_on(vm, node) {
+            // A VM waits for a restart only if its owner has promised to stop when its lease expires (safety rule 6).
+            let may_restart = vm.committed_to_lease || starts_on(vm, node);
+            match (recovery.new_host(vm.id), recovery.obstacle(vm.id)) {
+                (Some(_), _) if vm.has_synced_secondary() => failing_over.push(name),
+                (Some(_), _) => restart.push(name),
+                (None, Some(obstacle)) if may_restart => {
+                    reason = &obstacle.message;
+                    wait.push(name);
+                }
+                (None, _) => off.push(name),
             }
-        } else if starts_on(vm, node) {
-            off.push(name);
         } else if secondary_of(vm) == Some(node) {
             unprotected.push(name);
         }
@@ -166,7 +158,7 @@ pub(crate) fn starts_on(vm: &Vm, node: NodeId) -> bool {
 #[cfg(test)]
 mod tests {
     use pollux_fixtures::api_views;
-    use pollux_state::{id::ReplicaId, volume::Volume};
+    use pollux_state::{id::ReplicaId, placement::VmScheduler, volume::Volume};
 
     use super::*;
     use crate::test_states::{lockstep_pair, mirrored_volume};
@@ -175,7 +167,7 @@ mod tests {
     fn report(state: &ClusterState, down: &[u64]) -> Problem {
         let down: DownNodes = down.iter().map(|id| NodeId(*id)).collect();
         let n1 = NodeView { silent_ms: Some(95_000), ..api_views::node() };
-        node_down_problem(state, &n1, &down, &VmScheduler::new(state, down.clone()))
+        node_down_problem(state, &n1, &down, &VmScheduler::new(state, down.clone()).plan_recovery(0))
     }
 
     /// A healthy pair needs no leader, so it may run on behind a broken network: nobody else starts the VM.

@@ -18,6 +18,7 @@ use pollux_state::{
     backup::{BackupTaskId, RepositoryId, SecretsId},
     chaos::FaultKind,
     id::{NodeId, OpId, PoolId, ReplicaId, VmId, VolumeId},
+    placement::HostRequirement,
     vm::{HotpluggableDevice, Vm, VmSpec},
 };
 use pollux_vm::convergence::MigrationForecastSample;
@@ -132,6 +133,8 @@ rpcs! {
     RejectedRequests as "Refused" -> RejectionCounts, RPC_MS_MAX, Again, Local;
     /// Blockers for running such a VM now.
     CanRun(spec: VmSpec) -> Vec<Blocker>, CHECK_MS_MAX, Again, Local;
+    /// Those of these requirements that the host does not meet, each with the reason.
+    UnmetRequirements(required: Vec<HostRequirement>) -> Vec<(HostRequirement, String)>, RPC_MS_MAX, Again, Local;
     /// Samples a VM and the link to `to`, for a migration forecast.
     Sample(vm: VmId, to: NodeId) -> Result<MigrationForecastSample, RemoteError>, SAMPLE_MS_MAX, Again, Recent;
     /// Capacity and usage of the node's pools.

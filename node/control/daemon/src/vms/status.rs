@@ -2,11 +2,12 @@
 
 use pollux_api::{ApiError, EventView, PlacementExplanationView, Problem, RECENT_EVENTS_MAX, VmView};
 use pollux_pools::PoolUsage;
-use pollux_state::{ClusterState, vm::Vm};
+use pollux_state::{ClusterState, placement::Rehearsal, vm::Vm};
 
 use crate::{
     cluster_handle::{DownNodes, down_nodes},
-    monitoring::problems::{at_risk, cannot_restart, lost_host, on_faulty_host},
+    healing::rehearsal,
+    monitoring::problems::{at_risk, lost_host_in, on_faulty_host},
     name_lookup::find_vm,
     peers::{rpc::VmRuntimeStatus, status_queries::StatusQuery},
     services::VmService,
@@ -37,14 +38,14 @@ impl VmService {
         let down = down_nodes(health.as_ref());
         // The leader's healing plans are not in the log, so they are computed again from the same observations.
         let mut seen = self.healing.observations(&health);
-        let pools = self.healing.pool_reports(&state, &seen).await;
+        let (rehearsal, pools) = self.healing.rehearse(&state, &seen).await?;
         self.healing.add_storage_observations(&state, &pools, &mut seen).await;
         let planned = state.clone();
         let mut healing =
             pollux_http::blocking(move || crate::healing::status::healing_status(&planned, &seen).tasks).await?;
         healing.retain(|task| task.vm.as_ref() == Some(&vm.spec.name));
 
-        let mut troubles = vm_problems(&state, vm, &down, &pools);
+        let mut troubles = vm_problems(&state, vm, &down, &pools, &rehearsal);
         if let Some(owner) = vm.phase.owner()
             && !vm.spec.disks.is_empty()
         {
@@ -84,7 +85,13 @@ impl VmService {
 }
 
 /// The problems of a VM, of its volumes, of their pools and of its host that the caller may see.
-fn vm_problems(state: &ClusterState, vm: &Vm, down: &DownNodes, reports: &[PoolUsage]) -> Vec<Problem> {
+fn vm_problems(
+    state: &ClusterState,
+    vm: &Vm,
+    down: &DownNodes,
+    reports: &[PoolUsage],
+    rehearsal: &Rehearsal,
+) -> Vec<Problem> {
     let pools = &storage::PoolReports::new(reports);
     let volumes = state.volumes_of(&vm.spec);
     let mut problems: Vec<Problem> =
@@ -95,11 +102,12 @@ fn vm_problems(state: &ClusterState, vm: &Vm, down: &DownNodes, reports: &[PoolU
     }
 
     // A host that is down or has an injected fault is the cause to report. Gaps in protection matter only otherwise.
-    if let Some(of_host) = lost_host(state, vm, down).or_else(|| on_faulty_host(state, vm, down)) {
+    if let Some(of_host) = lost_host_in(state, vm, down, &rehearsal.present).or_else(|| on_faulty_host(state, vm, down))
+    {
         problems.push(of_host);
     } else {
         problems.extend(at_risk(state, &[vm]));
-        problems.extend(cannot_restart(state, vm));
+        problems.extend(rehearsal::problems(state, rehearsal, |exposed| exposed.id == vm.id));
     }
     problems.extend(crate::nodes::cluster_shutdown::vm_problem(state, vm));
 

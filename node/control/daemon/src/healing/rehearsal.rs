@@ -1,0 +1,141 @@
+//! Asks the hosts for what a [`Rehearsal`] needs to know, and reports its outcome with remedies.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::future::join_all;
+use pollux_api::{ApiError, Problem, ProblemCode};
+use pollux_healing::Observations;
+use pollux_pools::PoolUsage;
+use pollux_state::{
+    ClusterState,
+    feature_level::REHEARSAL_SINCE,
+    ha_settings::HaSuspension,
+    id::{NodeId, VmId},
+    limits::INITIAL_REPLICAS_MAX,
+    placement::{Circumstances, HostFacts, Obstacle, ObstacleKind, PlacementBlockerKind, Rehearsal},
+    vm::{Protection, Vm},
+    volume::Volume,
+};
+
+use crate::{cluster_handle::DownNodes, name_list_format::format_names, peers::rpc::ask, services::HealingService};
+
+impl HealingService {
+    /// Plays the loss of each host and rack, with what the hosts have now. Also returns the reports of their pools.
+    pub(crate) async fn rehearse(
+        &self,
+        state: &ClusterState,
+        seen: &Observations,
+    ) -> Result<(Rehearsal, Vec<PoolUsage>), ApiError> {
+        let down = seen.down();
+        let (facts, pools) = tokio::join!(self.ask_hosts(state, &down), self.pool_reports(state, seen));
+        let failed_pools = pools.iter().filter(|usage| usage.space.is_err()).map(|usage| usage.pool).collect();
+        let voters = self.cluster.consensus.status().voters.iter().copied().collect();
+        let given = Circumstances { now: seen.now, down, voters, hosts: HostFacts { failed_pools, ..facts } };
+
+        let state = state.clone();
+        pollux_http::blocking(move || (Rehearsal::play(&state, &given), pools)).await
+    }
+
+    /// Asks each host that is up about the requirements of all protected VMs, in one RPC.
+    async fn ask_hosts(&self, state: &ClusterState, down: &DownNodes) -> HostFacts {
+        let mut facts = HostFacts::default();
+        let required = Vec::from_iter(Rehearsal::requirements(state));
+        if required.is_empty() || state.level < REHEARSAL_SINCE {
+            return facts;
+        }
+
+        let hosts: Vec<NodeId> = state.hosts().map(|host| host.id).filter(|host| !down.contains(host)).collect();
+        let queries = hosts.iter().map(|host| self.peers.query(*host, ask::UnmetRequirements(required.clone())));
+        for (host, answer) in hosts.iter().zip(join_all(queries).await) {
+            match answer {
+                Some(unmet) => facts.unmet.entry(*host).or_default().extend(unmet),
+                None => facts.silent.extend([host]),
+            }
+        }
+        facts
+    }
+}
+
+/// The losses that protected VMs would not survive. VMs with the same reason and remedy share a problem. Only the VMs
+/// that `is_shown` selects are named.
+pub(crate) fn problems(state: &ClusterState, rehearsal: &Rehearsal, is_shown: impl Fn(&Vm) -> bool) -> Vec<Problem> {
+    let mut groups = BTreeMap::<(&str, String), (BTreeSet<String>, BTreeSet<&str>)>::new();
+    for (node, plan) in &rehearsal.nodes {
+        for (vm, obstacle) in &plan.stays_down {
+            let Some(vm) = state.vms.get(vm).filter(|vm| is_shown(vm)) else { continue };
+            if !has_own_problem(state, vm, obstacle) {
+                let (nodes, vms) = groups.entry((&obstacle.message, remedy(state, obstacle))).or_default();
+                nodes.insert(state.node_name(*node));
+                vms.insert(&vm.spec.name);
+            }
+        }
+    }
+
+    let report = groups.into_iter().map(|((reason, remedy), (nodes, vms))| {
+        let lost = Vec::from_iter(nodes.iter().map(String::as_str)).join(" or ");
+        let what = format!("if node {lost} is lost, {} cannot run: {reason}", format_names("VM", vms.iter().copied()));
+        Problem::new(ProblemCode::NoRestartTarget, what, remedy).nodes(nodes).vms(vms)
+    });
+    report.collect()
+}
+
+/// The names of the protected VMs that would not survive the loss of some node.
+pub(crate) fn exposed_vms(state: &ClusterState, rehearsal: &Rehearsal) -> Vec<String> {
+    let name = |vm: VmId| Some(state.vms.get(&vm)?.spec.name.clone());
+    rehearsal.exposed_vms().into_iter().filter_map(name).collect()
+}
+
+/// True if the status reports the cause of this obstacle anyway.
+fn has_own_problem(state: &ClusterState, vm: &Vm, obstacle: &Obstacle) -> bool {
+    match obstacle.kind {
+        ObstacleKind::SecondaryLost | ObstacleKind::Suspended(_) => true,
+        ObstacleKind::NoLease => vm.protection == Protection::Lockstep,
+        // With enough nodes, it is a voter that is down or missing.
+        ObstacleKind::NoQuorum => state.nodes.len() >= pollux_state::limits::PAIR_NODES_MIN,
+        ObstacleKind::Volume(_) | ObstacleKind::Placement(_) => false,
+    }
+}
+
+/// What removes an obstacle.
+pub(crate) fn remedy(state: &ClusterState, obstacle: &Obstacle) -> String {
+    let remedy = match obstacle.kind {
+        ObstacleKind::Volume(id) => {
+            return state.volumes.get(&id).map(|volume| volume_remedy(state, volume)).unwrap_or_default();
+        }
+        ObstacleKind::SecondaryLost => "bring one of its two hosts back",
+        ObstacleKind::NoLease => "wait: its host confirms the protection within a second, if it has a quorum",
+        ObstacleKind::NoQuorum => "add a third node, or a witness: `pollux cluster token --node NAME --witness`",
+        ObstacleKind::Suspended(HaSuspension::Shutdown) => "end the shutdown: `pollux cluster start`",
+        ObstacleKind::Suspended(HaSuspension::Paused(_)) => "end the pause: `pollux cluster resume-healing`",
+        ObstacleKind::Suspended(HaSuspension::Storm { .. }) => {
+            "check the hosts; if they are really off: `pollux cluster resume-healing --despite-storm 30m`"
+        }
+        ObstacleKind::Placement(None | Some(PlacementBlockerKind::Witness)) => "add a host",
+        ObstacleKind::Placement(Some(PlacementBlockerKind::Peer)) => "bring that host back",
+        ObstacleKind::Placement(Some(PlacementBlockerKind::Drain)) => "end that drain when the maintenance is over",
+        ObstacleKind::Placement(Some(PlacementBlockerKind::Memory)) => {
+            "free memory on another host, or disable the protection of less important VMs: `pollux vm protect NAME none`"
+        }
+        ObstacleKind::Placement(Some(
+            PlacementBlockerKind::Affinity
+            | PlacementBlockerKind::Label
+            | PlacementBlockerKind::Apart
+            | PlacementBlockerKind::Together,
+        )) => "change the affinity rules (`pollux vm place`), or add a host that they allow",
+        ObstacleKind::Placement(Some(_)) => "fix that on the host; `pollux vm why NAME` shows what each host lacks",
+    };
+    remedy.to_owned()
+}
+
+fn volume_remedy(state: &ClusterState, volume: &Volume) -> String {
+    let name = &volume.name;
+    let nodes: BTreeSet<_> = volume.replicas.keys().map(|id| state.node_of_replica(volume, *id)).collect();
+    let count = state.replica_count(volume);
+    if nodes.len() > 1 || nodes.contains(&None) {
+        format!("see `pollux volume show {name}` for the state of its replicas; one that works again resyncs by itself")
+    } else if count < INITIAL_REPLICAS_MAX {
+        format!("give it a replica on another host: `pollux volume set {name} --replicas {}`", count + 1)
+    } else {
+        format!("move one of its replicas to another host: `pollux volume move {name} --from NODE:POOL --to NODE:POOL`")
+    }
+}

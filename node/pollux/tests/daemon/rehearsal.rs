@@ -1,0 +1,72 @@
+//! The status says "healthy" only of protected VMs that would survive the loss of a host.
+
+use pollux_api::Blocker;
+use serde_json::{Value, json};
+
+use crate::harness::TestCluster;
+
+/// Three hosts with pools. The protected VM `web` runs on n1, and has its volume there and on n2.
+fn with_protected_vm() -> TestCluster {
+    let cluster = TestCluster::new(3);
+    cluster.add_pools("fast");
+    cluster.run("volume create data --size 1M --pool n1:fast --pool n2:fast").success();
+    cluster.run("vm create web --volume data --node n1 --protect restart --wait").success();
+    cluster.wait_healthy();
+    cluster
+}
+
+/// The first of these problems with this code.
+fn problem<'a>(problems: &'a Value, code: &str) -> Option<&'a Value> {
+    problems.as_array()?.iter().find(|problem| problem["code"] == code)
+}
+
+#[test]
+fn status_notices_what_a_restart_would_lack() {
+    let cluster = with_protected_vm();
+    let lose_bridge = |node: &str| {
+        let blockers = vec![Blocker::new("network", "it has no bridge br0")];
+        cluster.set_fakes(|fakes| fakes.blockers.insert(node.to_owned(), blockers));
+    };
+    lose_bridge("n2");
+    cluster.wait_healthy();
+
+    lose_bridge("n3");
+    let status = cluster.json("cluster status");
+    assert_eq!((&status["healthy"], &status["cannot_restart"]), (&json!(false), &json!(["web"])), "{status}");
+    cluster.wait_json("vm why web", |why| {
+        problem(&why["troubles"], "no_restart_target").is_some_and(|found| found["what"].to_string().contains("br0"))
+    });
+    assert!(cluster.block_on(cluster.client("n3").metrics()).unwrap().contains("\npollux_vms_at_risk 1\n"));
+
+    cluster.set_fakes(|fakes| fakes.blockers.clear());
+    cluster.wait_healthy();
+}
+
+#[test]
+fn remedy_for_a_disk_on_one_other_host_makes_the_cluster_healthy() {
+    let cluster = with_protected_vm();
+    cluster.run("volume replica remove data n1:fast --yes").success();
+
+    let status = cluster.json("cluster status");
+    let found = problem(&status["problems"], "no_restart_target").unwrap_or_else(|| panic!("{status}"));
+    assert_eq!(found["subjects"]["nodes"], json!(["n2"]), "{status}");
+
+    let (_, command) = found["todo"].as_str().unwrap().split_once("`pollux ").unwrap();
+    cluster.run(command.trim_end_matches('`')).success();
+    cluster.wait_healthy();
+}
+
+#[test]
+fn limited_user_sees_that_their_vm_is_down_with_a_host_that_others_share() {
+    let mut cluster = TestCluster::new(3);
+    cluster.run("vm create web --kernel /boot/vmlinuz --node n2 --tag shop --wait").success();
+    cluster.run("vm create payroll --kernel /boot/vmlinuz --node n2 --tag hr --wait").success();
+    let ann = cluster.add_user("ann", "viewer --tag shop");
+    cluster.kill("n2");
+    cluster.wait_down("n2");
+
+    let status: Value = ann.run("cluster status -o json").success().json();
+    let found = problem(&status["problems"], "node_down").unwrap_or_else(|| panic!("{status}"));
+    assert_eq!((&found["subjects"]["vms"], &status["vms_running"]), (&json!(["web"]), &json!(0)), "{status}");
+    assert!(!status.to_string().contains("payroll"), "{status}");
+}
