@@ -180,6 +180,8 @@ pub const SPACE_RESERVATIONS_SINCE: u32 = 9;
 pub const SERVER_SPLITS_SINCE: u32 = 9;
 /// A pool in memory is added only on request.
 pub const UNSAFE_POOLS_SINCE: u32 = 9;
+/// The recovery from a lost quorum halts the restores in progress.
+pub const HALTED_RESTORES_SINCE: u32 = 9;
 /// The old replica of a finished storage migration leaves the in-sync set without an event.
 pub const QUIET_MIGRATIONS_SINCE: u32 = 8;
 /// An undeleted VM remembers its last backup.

@@ -123,7 +123,10 @@ pub(crate) fn run(testbed: &BenchTestbed, options: &BackupBenchOptions) -> Resul
     if options.cases.contains(&BackupCase::Boot) {
         let image =
             options.debian.as_deref().context("the case `boot` needs --debian FILE; see deploy/guest-debian")?;
-        with_repository(testbed, || boot::measure(testbed, image, options.runs, &mut samples))?;
+        // Each run has another VM of the same name, and a restore by name needs a repository with only one.
+        for _ in 0..options.runs {
+            with_repository(testbed, || boot::measure(testbed, image, 1, &mut samples))?;
+        }
     }
     Ok(samples.comparisons())
 }

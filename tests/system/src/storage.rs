@@ -106,8 +106,11 @@ impl TestCluster {
     pub fn add_pool(&self, node: &str, name: &str) {
         let path = self.pool_dir_at(&format!("{node}:{name}"));
         fs::create_dir(&path).expect("a directory can be made");
-        let _: serde_json::Value =
-            self.pollux(node, &["pool", "add", name, &path.to_string_lossy(), "--allow-unsafe-storage"]).json();
+        let path = path.to_string_lossy();
+        let mut words = vec!["pool", "add", name, &*path];
+        // The previous release does not know the option.
+        words.extend((self.program() == Self::current_binary()).then_some("--allow-unsafe-storage"));
+        let _: serde_json::Value = self.pollux(node, &words).json();
     }
 
     /// Gives every node a pool.

@@ -2,12 +2,13 @@
 
 use alloc::{format, string::String, vec::Vec};
 
-use super::{ApplyResult, LogEntryApplier, restores::check_restored};
+use super::{ApplyResult, LogEntryApplier, nic_guards::take_over_guards, restores::check_restored};
 use crate::{
     backup::{BackupTaskId, BackupTaskResult, BackupWork},
     command::{ApplyOutcome, Refusal},
     id::{Generation, PoolId, VmId, VolumeId},
     limits::REPLICAS_MAX,
+    nic_guard::NicGuard,
     recycle_bin::Deleted,
     vm::{DiskRole, Vm, VmSpec},
 };
@@ -128,7 +129,7 @@ impl LogEntryApplier<'_> {
 
 /// The machine in a backup, under the settings that say whose the VM is today and how it is operated.
 fn with_hardware_of(restored: &VmSpec, current: &VmSpec) -> VmSpec {
-    VmSpec {
+    let mut spec = VmSpec {
         name: current.name.clone(),
         autostart: current.autostart,
         priority: current.priority,
@@ -136,5 +137,11 @@ fn with_hardware_of(restored: &VmSpec, current: &VmSpec) -> VmSpec {
         annotations: current.annotations.clone(),
         uuid: restored.uuid.or(current.uuid),
         ..restored.clone()
+    };
+    // The task has no user whose limits could be checked, so a backup brings back no exception of a guard.
+    for nic in &mut spec.nics {
+        *nic.guard = NicGuard::ON;
     }
+    take_over_guards(&mut spec, current);
+    spec
 }

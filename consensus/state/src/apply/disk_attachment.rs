@@ -139,6 +139,11 @@ impl LogEntryApplier<'_> {
     /// volumes that were attached when it was accepted.
     pub(super) fn check_attachable_to(&self, vm: VmId, volume: &Volume) -> Result<(), Refusal> {
         self.check_attachable(volume)?;
+        let is_swap = matches!(self.proposal.command, Command::Backup(BackupCommand::RollBackVm { .. }));
+        if !is_swap && self.state.backups.is_rolling_back(vm) {
+            let reason = "it is being rolled back, which would delete the volume; see `pollux backup tasks`";
+            return Err(Refusal::wrong_phase(self.vm(vm)?, reason));
+        }
         if self.vm(vm)?.pair.is_some() {
             // A takeover would undo writes of the restore that the log has recorded.
             check_restored(volume)?;

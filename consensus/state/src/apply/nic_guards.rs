@@ -153,6 +153,9 @@ impl LogEntryApplier<'_> {
     }
 }
 
+/// The start of the MAC addresses that QEMU and Pollux give to VMs. No router and no physical host has one.
+const VM_MAC_PREFIX: [u8; 2] = [0x52, 0x54];
+
 /// The connected NICs that a VM has, and those that it gets at its next start.
 pub(super) fn present_and_next_nics(vm: &Vm) -> impl Iterator<Item = &Nic> {
     [&vm.spec].into_iter().chain(vm.next_spec.as_deref()).flat_map(VmSpec::connected_nics)
@@ -190,6 +193,12 @@ pub(super) fn check_not_weakened(
             Err(Refusal::Forbidden(format!("only a user without limits can {what}, on NIC {}", nic.mac)))
         };
 
+        // The guard lets a NIC use its own address, and only those of other VMs are known to be taken.
+        let deleted = before.recycle_bin.vms.get(&new.id).map(|deleted| &deleted.object);
+        let had_address = old.or(deleted).into_iter().flat_map(present_and_next_nics).any(|old| old.mac == nic.mac);
+        if !had_address && !nic.mac.0.starts_with(&VM_MAC_PREFIX) {
+            return refuse("choose a MAC address that does not begin with 52:54".into());
+        }
         if nic.guard.mode != GuardMode::On && nic.guard.mode != earlier.mode {
             return refuse(format!("set the guard to {}", nic.guard.mode));
         }

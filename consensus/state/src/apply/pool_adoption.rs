@@ -87,7 +87,8 @@ impl LogEntryApplier<'_> {
         let is_busy = volume.migration.is_some()
             || volume.rewound_replica().is_some()
             || self.check_no_pending_copies(volume).is_err();
-        volume.in_sync.iter().any(is_usable) && !volume.has_mismatch() && !is_busy
+        let is_rebuilt = self.state.settings.rebuild_after_ms().is_some();
+        is_rebuilt && volume.in_sync.iter().any(is_usable) && !volume.has_mismatch() && !is_busy
     }
 
     fn discard_adopted(&mut self, id: VolumeId, replica: ReplicaId) {

@@ -68,7 +68,10 @@ impl ClusterState {
         // It refers to positions in the old log.
         state.recorded_availability = OutageEventDedup::default();
 
-        state.halt_restores();
+        // Older daemons would not know that a restore is halted, and every node must compute the same state.
+        if state.level >= crate::feature_level::HALTED_RESTORES_SINCE {
+            state.halt_restores();
+        }
         state.record_recovery(position, recovery, &operator);
         Ok(state)
     }

@@ -514,3 +514,25 @@ fn rollback_spares_a_vm_that_has_run_since_the_request() {
     cluster.accept(N1, release(generation + 1, incarnation, VmStopCause::Operator));
     cluster.refuse_with(N1, swap, "has run since");
 }
+
+#[test]
+fn rollback_brings_back_no_exception_of_a_guard() {
+    let (mut cluster, volume, mut swap) = with_rollback();
+    deliver_all_data(&mut cluster, volume);
+    let BackupCommand::RollBackVm { spec, .. } = &mut swap else { unreachable!() };
+    spec.nics[0].guard.mode = crate::nic_guard::GuardMode::Off;
+
+    cluster.accept(N1, swap);
+    assert_eq!(*cluster.web().spec.nics[0].guard, crate::nic_guard::NicGuard::ON);
+}
+
+#[test]
+fn no_volume_is_attached_during_a_rollback() {
+    let (mut cluster, ..) = with_rollback();
+    cluster.accept(N1, Command::CreateVolume { name: "more".into(), size: 1 << 20, pools: vec![P1] });
+    let volume = cluster.state.last_volume_id;
+    cluster.accept(N1, VolumeCommand::ReplicaMade { volume, replica: cluster.state.last_replica_id });
+
+    let attach = VolumeCommand::AttachVolume { vm: WEB, volume, expect: Generation(0), boot: false };
+    cluster.refuse_with(N1, attach, "being rolled back");
+}

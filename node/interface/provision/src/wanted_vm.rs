@@ -23,6 +23,11 @@ impl VmResource {
         let mut vm = PartialVm::from(self.settings.clone());
         vm.settings.name = Some(name.to_owned());
         vm.settings.managed_by = Some(site.name.clone());
+        // A new NIC has no VLANs to remove, and a daemon that is not upgraded yet refuses these values.
+        for nic in vm.settings.nics.iter_mut().flatten() {
+            nic.vlan.take_if(|vlan| *vlan == 0);
+            nic.trunk.take_if(|trunk| trunk.is_empty());
+        }
         if let Some(placement) = &mut vm.settings.placement {
             let is_known = |other: &String| exists(other) || !site.vms.contains_key(other);
             placement.apart_from.retain(is_known);

@@ -186,6 +186,7 @@ fn no_route_shows_or_changes_what_lacks_the_tag() {
     }
     let by_name = ann.call("POST /v1/vm-actions", &json!({ "vms": ["payroll"], "action": { "start": {} } }));
     assert!(by_name.contains("vm_not_found"), "{by_name}");
+    ann.run("vm nic add web br0,mac=00:00:5e:00:01:01").failed(DENIED, &["does not begin with 52:54"]);
     assert!(!ann.run("vm nic add web br0,mac=52:54:00:00:00:07").failed(2, &["another VM"]).err.contains(HIDDEN));
     let echo = ann.call("POST /v1/volumes/web/rename", &json!({ "name": "X vm-1 volume-1" }));
     assert!(echo.contains("vm-1 volume-1"), "IDs in a refusal stay IDs: {echo}");

@@ -236,7 +236,9 @@ pub(crate) async fn subject_names(cluster: &ClusterHandle) -> Vec<String> {
     };
 
     // Listing the interfaces can block on the kernel's network configuration lock (RTNL), so it runs elsewhere.
-    let addresses = pollux_net::rtnl_lock_offload::run(interface_addresses).await;
+    let mut addresses = pollux_net::rtnl_lock_offload::run(interface_addresses).await;
+    // A provider may change a public prefix, and one name outside the CA's constraints voids the whole certificate.
+    addresses.retain(|ip| !matches!(ip, std::net::IpAddr::V6(ip) if !ip.is_loopback() && !ip.is_unique_local()));
     let own = cluster.applied().nodes.get(&cluster.identity.node()).map(|node| node.address.ip());
     let words = [node, "localhost"].into_iter().chain(listed.split_whitespace().filter(is_fqdn)).map(str::to_owned);
 

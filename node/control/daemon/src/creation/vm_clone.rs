@@ -104,7 +104,11 @@ fn new_volume(
 
 impl TransferService {
     /// Hands the request to the VM's host. Any host can clone a stopped VM, but its own has a local replica.
-    pub(crate) async fn request_clone(&self, name: &str, request: CloneVm) -> Result<ImportExportJobView, ApiError> {
+    pub(crate) async fn request_clone(
+        &self,
+        name: &str,
+        mut request: CloneVm,
+    ) -> Result<ImportExportJobView, ApiError> {
         let state = self.cluster.current_state().await;
         if state.level < VM_CLONES_SINCE {
             let message = "some nodes run an older version that cannot clone a VM";
@@ -115,6 +119,10 @@ impl TransferService {
         let vm = find_vm(&state, name)?;
         let is_home_lost = vm.phase.owner().is_none() && self.cluster.down_nodes().await.contains(&vm.home);
         let node = if is_home_lost { self.cluster.identity.node() } else { vm.location() };
+        // An older daemon takes only the full names of pools.
+        if !request.pools.is_empty() && !state.has_level(node, pollux_state::feature_level::WANTED_REPLICAS_SINCE) {
+            request.pools = self.volumes.choose_pools(&request.pools, None).await?.places;
+        }
         let job = self.peers.clone_vm(node, name, request).await?;
         Ok(ImportExportJobView { node: Some(self.cluster.name_of(node)), ..job })
     }

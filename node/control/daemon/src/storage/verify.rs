@@ -80,8 +80,15 @@ impl VolumeService {
 
 fn requested_repair(state: &ClusterState, volume: &Volume, request: &VerifyVolume) -> Result<ReplicaRepair, ApiError> {
     let name = &volume.name;
+    let is_being_copied =
+        volume.migration.is_some_and(|moving| moving.verified.is_none()) || state.rebuild_of(volume.id).is_some();
     let place = match (request.repair, &request.from) {
         (false, None) => return Ok(ReplicaRepair::Off),
+        (true, None) if is_being_copied => {
+            let reason = format!("volume {name} is being copied, and the copy would vote for its source");
+            let error = ApiError::new(ErrorCode::InvalidVolumeState, reason).volume(name);
+            return Err(error.hint("cancel that operation first, or name the right replica with --from"));
+        }
         (true, None) => return Ok(ReplicaRepair::Majority),
         (true, Some(place)) => place,
         (false, Some(_)) => {

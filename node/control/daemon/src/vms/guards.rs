@@ -52,7 +52,14 @@ impl VmService {
         let state = self.cluster.current_state().await;
         let mode = guard_mode_from_api(request.guard);
         if mode == GuardMode::On && !request.force {
-            let drops = self.guard_drops(state.vms_with_undecided_guards()).await;
+            let statuses = StatusQuery::of_vms(state.vms_with_undecided_guards()).send(&self.peers).await;
+            let is_unknown = |vm: &&Vm| vm.phase.owner().is_some() && !statuses.contains_key(&vm.id);
+            if let Some(vm) = state.vms_with_undecided_guards().find(is_unknown) {
+                let message = format!("the host of VM {} does not say what its guards would drop", vm.spec.name);
+                let error = ApiError::new(ErrorCode::FailedPrecondition, message).vm(&vm.spec.name);
+                return Err(error.hint("nothing was changed; try again, or add --force"));
+            }
+            let drops: Vec<_> = statuses.into_values().flat_map(|status| status.guard_drops).collect();
             let affected: BTreeSet<&str> =
                 drops.iter().filter(|drop| !drop.dropped).map(|drop| drop.vm.as_str()).collect();
             if !affected.is_empty() {

@@ -9,6 +9,7 @@ use pollux_state::{
     feature_level::LARGE_GUESTS_SINCE,
     hot_add::VmSize,
     id::{Incarnation, MacAddr, VmId},
+    nic_guard::GuardMode,
     vm::{AttachedDisk, DiskRole, HotpluggableDevice, Nic, Vm, VmOwnershipPhase, VmSpec, VmSpecChange},
 };
 
@@ -294,13 +295,22 @@ impl VmService {
         requested: Option<Vec<CreateNic>>,
         mtu: Option<u32>,
     ) -> Result<Option<Vec<Nic>>, ApiError> {
+        let counting: Vec<&Nic> = current.nics.iter().filter(|nic| nic.guard.mode == GuardMode::Count).collect();
         let current: Vec<CreateNic> = current.nics.iter().map(|nic| nic_view(state, nic).into()).collect();
         let configs = match requested {
             Some(configs) => configs.into_iter().map(|nic| CreateNic { mtu: nic.mtu.or(mtu), ..nic }).collect(),
             None if mtu.is_none() => return Ok(None),
             None => current.iter().map(|nic| CreateNic { mtu, ..nic.clone() }).collect(),
         };
-        let nics = CreateNic::changed_from(configs, &current).into_iter().map(|nic| self.build_nic(state, nic));
+        let nics = CreateNic::changed_from(configs, &current).into_iter().map(|config| {
+            let keeps_counting = config.guard == Some(pollux_api::GuardMode::Count);
+            let mut nic = self.build_nic(state, config)?;
+            // A user with limits cannot make a guard count, but their other changes must not silence a router.
+            if keeps_counting && counting.iter().any(|old| old.is_same_connection(&nic)) {
+                nic.guard.mode = GuardMode::Count;
+            }
+            Ok(nic)
+        });
         nics.collect::<Result<_, _>>().map(Some)
     }
 

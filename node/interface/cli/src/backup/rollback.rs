@@ -8,13 +8,13 @@ use super::{
     describe,
     tasks::{NoWait, follow},
 };
-use crate::{CliContext, confirm::confirm, exit::CliError};
+use crate::{CliContext, exit::CliError, undelete::Outlook};
 
 pub(super) const EXAMPLES: &str = "Examples:
   pollux vm stop web && pollux backup rollback web --at 2026-12-20 --start
 
 The backup is restored into new volumes, which need space beside the present ones. The VM then gets them, and the \
-hardware in the backup. It keeps its name, tags, notes, limits, protection and affinity rules. For a day, `pollux vm \
+hardware in the backup. It keeps its name, tags, notes, limits, guards, protection and affinity rules. For a day, `pollux vm \
 undelete web --as NAME` brings back what it was before.";
 
 /// Arguments of `backup rollback`.
@@ -39,13 +39,10 @@ pub(super) async fn run(context: &CliContext, verb: RollbackArgs) -> Result<(), 
     let client = &context.client;
     let RollbackArgs { choice, pools, start, yes, wait } = verb;
     let vm = &choice.vm;
-    context.or_suggest_vm(vm, client.vm(vm).await).await?;
+    let present = context.or_suggest_vm(vm, client.vm(vm).await).await?;
     let backup = choice.find(client).await?;
-    if !yes {
-        let what =
-            format!("VM {vm} will return to the {}. Its present disks go to the recycle bin.", describe(&backup));
-        confirm(&what, "VM", vm, "if you are sure")?;
-    }
+    let what = format!("VM {vm} will return to the {}. Its present disks will be deleted.", describe(&backup));
+    Outlook::of(context, &pollux_display::vm::volumes(&present), false).await.confirm(&what, "VM", vm, yes)?;
 
     let request = RollBackToBackup { vm: vm.clone(), pools };
     follow(context, client.roll_back_to_backup(&backup.repository, &backup.id, &request).await?, wait).await?;
