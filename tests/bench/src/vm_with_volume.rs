@@ -27,7 +27,7 @@ pub(crate) fn create_pools<'a>(
             continue;
         }
         fs::create_dir(&directory)?;
-        testbed.pollux_on(node, &["pool", "add", POOL, &directory.to_string_lossy()])?;
+        testbed.pollux_on(node, &["pool", "add", POOL, &directory.to_string_lossy(), "--allow-unsafe-storage"])?;
     }
     Ok(())
 }

@@ -11,9 +11,9 @@ fn another_host_adopts_a_pool() {
     cluster.create_volume_in("disks", "data", "16M", &["n1", "n2"]);
     let guest = cluster.create_vm("web", "n1", ADDRESS, &["--volume", "data"]);
     let disk = cluster.pool_dir_at("n2:disks");
-    let take = ["pool", "add", "disks", &disk.to_string_lossy()];
+    let take = ["pool", "add", "disks", &disk.to_string_lossy(), "--allow-unsafe-storage"];
     cluster.pollux("n3", &take).assert_refused(exit::CONFLICT, &["alive"]);
-    let other_name = ["pool", "add", "fast", &disk.to_string_lossy()];
+    let other_name = ["pool", "add", "fast", &disk.to_string_lossy(), "--allow-unsafe-storage"];
     cluster.pollux("n3", &other_name).assert_refused(exit::CONFLICT, &["disks of n2"]);
 
     cluster.kill("n2");

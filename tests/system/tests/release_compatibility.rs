@@ -4,6 +4,7 @@
 //! `tests/releases/make` creates them.
 
 mod level_7;
+mod level_8;
 
 use std::{
     collections::BTreeMap,
@@ -50,6 +51,8 @@ struct OldReleaseExpectedState {
     in_tpm: Option<u32>,
     #[serde(flatten)]
     level_7: Option<level_7::Level7Objects>,
+    #[serde(flatten)]
+    level_8: Option<level_8::Level8Objects>,
 }
 
 #[test]
@@ -71,8 +74,14 @@ fn a_cluster_of_0_3_0_opens_with_everything_it_had() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_cluster_of_0_4_0_opens_with_everything_it_had() {
     check_release("0.4.0");
+}
+
+#[test]
+fn a_cluster_of_0_5_0_opens_with_everything_it_had() {
+    check_release("0.5.0");
 }
 
 #[test]
@@ -93,7 +102,8 @@ fn check_release(version: &str) {
     let release = release_dir(version);
     let (cluster, _mounted) = unpack(&release);
     let text = fs::read_to_string(release.join("found.json")).expect("it is beside");
-    let found: OldReleaseExpectedState = serde_json::from_str(&text).expect("what the tool writes");
+    let mut found: OldReleaseExpectedState = serde_json::from_str(&text).expect("what the tool writes");
+    let _nfs = found.level_8.is_some().then(|| level_8::start_nfs(&cluster));
 
     // A format conversion at the first start may be interrupted at any point.
     for (round, after) in KILLED_AFTER_MS.into_iter().enumerate() {
@@ -110,7 +120,14 @@ fn check_release(version: &str) {
         // Their servers do not exist, which is a problem in `cluster status`.
         objects.remove_channels(&cluster);
     }
+    if let Some(objects) = &found.level_8 {
+        objects.check_listings(&cluster, &mut found.pools);
+    }
+    // These are steps of the upgrade, which the changelog names.
     cluster.decide_guards();
+    if found.level_7.is_some() {
+        level_7::allow_repository_beside_pool(&cluster);
+    }
     cluster.wait_healthy();
     wait_until("the cluster level to be set", || cluster.status("n1"), |status| status.level > 0);
 
@@ -152,7 +169,9 @@ fn check_release(version: &str) {
         assert_eq!(&checksum(&cluster, volume), sum, "{volume} holds something else");
     }
 
-    for (vm, line) in [("mail", "runs from its volume"), ("desk", "runs from its CD-ROM")] {
+    for (vm, line) in
+        [("mail", "runs from its volume"), ("desk", "runs from its CD-ROM"), ("shared-old", "runs from NFS")]
+    {
         if found.vms.iter().any(|known| known["name"] == vm) {
             let _: Vm = cluster.pollux("n1", &["vm", "start", vm, "--wait"]).json();
             cluster.wait_console_output("n1", vm, line);

@@ -132,7 +132,9 @@ fn browser_screen_survives_migration_and_failover() {
 }
 
 fn add_pool(cluster: &TestCluster, node: &str) {
-    let _ = cluster.pollux(node, &["pool", "add", "main", &pool_dir(cluster, node)]).code(exit::OK);
+    let _ = cluster
+        .pollux(node, &["pool", "add", "main", &pool_dir(cluster, node), "--allow-unsafe-storage"])
+        .code(exit::OK);
 }
 
 fn pool_dir(cluster: &TestCluster, node: &str) -> String {

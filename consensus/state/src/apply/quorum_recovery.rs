@@ -150,7 +150,17 @@ impl ClusterState {
     fn record_recovery(&mut self, position: LogEntryPosition, recovery: &QuorumRecovery, operator: &str) {
         let founder = self.name_of(recovery.founder).unwrap_or_default();
         let text = format!("{operator} recovered the survivors as a new cluster, from the state of {founder}");
-        let restoring: Vec<_> = self.restoring_volumes().map(|(volume, _)| (volume.id, volume.name.clone())).collect();
+        let describe = |name: &str, is_halted| {
+            if is_halted {
+                format!("the restore of volume {name} was halted; restore its backup again")
+            } else {
+                format!("volume {name} was being restored, and may lose writes of its guest; restore it again")
+            }
+        };
+        let restoring: Vec<_> = self
+            .restoring_volumes()
+            .map(|(volume, restore)| (volume.id, describe(&volume.name, restore.is_halted)))
+            .collect();
 
         // Events take their time and user from a proposal. This one is never applied.
         let proposal = Proposal {
@@ -169,8 +179,7 @@ impl ClusterState {
             proposal: &proposal,
         };
         applier.record_event(EventSubject::node(recovery.founder), text);
-        for (id, name) in restoring {
-            let text = format!("the restore of volume {name} was halted; restore its backup again");
+        for (id, text) in restoring {
             applier.record_event(EventSubject::volume(id), text);
         }
     }

@@ -55,7 +55,7 @@ impl Site {
         let site = Self { old, new: TestCluster::bootstrap("n2"), vault, sheet, backups: vec![first, second] };
         let pool = site.new.dir().join("pool");
         fs::create_dir(&pool).unwrap();
-        site.retry_in_new(&format!("pool add n2:fast {}", pool.display()));
+        site.retry_in_new(&format!("pool add n2:fast {} --allow-unsafe-storage", pool.display()));
         site
     }
 

@@ -55,7 +55,7 @@ impl TestCluster {
         refused.failed(4, &["Reinstalling a host"]);
 
         self.admit_via("n1", "m2");
-        self.retry(&format!("pool add m2:fast {}", pool.display()));
+        self.retry(&format!("pool add m2:fast {} --allow-unsafe-storage", pool.display()));
         self.retry("node remove n2 --lost --operator me --yes");
     }
 }

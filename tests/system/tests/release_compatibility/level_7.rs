@@ -27,11 +27,11 @@ pub(super) struct Level7Objects {
 impl Level7Objects {
     pub(super) fn check_listings(&self, cluster: &TestCluster) {
         let lists = [
-            ("image list", &self.images, "name kind created notes pools size_bytes template volumes"),
+            ("image list", &self.images, "name kind created notes pools size_bytes template volumes uefi"),
             ("repo list", &self.repositories, "name added location key_confirmed read_only timeout_ms"),
             ("backup job list", &self.backup_jobs, "name repository vms schedule zone keep paused"),
             ("backup list", &self.backups, "id vm repository time disk_bytes job"),
-            ("notify list", &self.channels, "name mail server"),
+            ("notify list", &self.channels, "name mail server format"),
             ("vm undelete", &self.deleted, "name deleted size_bytes"),
         ];
         for (command, then, fields) in lists {
@@ -84,7 +84,16 @@ pub(super) fn check_backups(cluster: &TestCluster, sum: &str) {
     assert_eq!(checksum(cluster, &volume_of("again")), sum);
 
     let _: Value = cluster.run("n1", &format!("repo confirm vault --key {STATE_ROOT}/n1/vault.txt")).json();
+    verify_repository(cluster);
+}
+
+/// The archive has its repository on the file system of its pools. A verification that ran before has failed for that.
+pub(super) fn allow_repository_beside_pool(cluster: &TestCluster) {
     let _: Value = cluster.run("n1", "repo set vault --allow-unsafe-storage").json();
+    verify_repository(cluster);
+}
+
+fn verify_repository(cluster: &TestCluster) {
     // The daily verification may be under way.
     let verify = || cluster.run("n1", "repo verify vault --read 100").try_json::<Value>();
     let _ = wait_until("the repository to pass its verification", verify, Result::is_ok);
