@@ -55,6 +55,7 @@ impl ReservedIp {
 
     /// The claim that it makes.
     #[must_use]
+    #[expect(clippy::single_range_in_vec_init, reason = "VLANs are a list of ranges")]
     pub fn claim(&self) -> IpClaim<'_> {
         let vlan = self.vlan.unwrap_or(DEFAULT_VLAN);
         IpClaim { ip: self.ip, network: Some((&self.bridge, vec![vlan..=vlan])) }

@@ -21,6 +21,7 @@ const ICMPV6: u8 = 58;
 type Packet = (u16, Vec<u8>);
 
 /// A NIC in VLAN 20. Others have claimed 192.0.2.1 and 2001:db8::1 there, and 198.51.100.1 everywhere.
+#[expect(clippy::single_range_in_vec_init, reason = "VLANs are a list of ranges")]
 fn policy() -> GuardPolicy {
     let mut claims = IpClaims::default();
     for ip in ["192.0.2.1/32", "2001:db8::1/128"] {

@@ -264,7 +264,9 @@ impl StateMachineProptestDriver {
             }
             3 if action.one_in(3) => self.guard_command(action),
             3 => VolumeCommand::AbortRebuild { op, reason: "no answer".into() }.into(),
-            4 if action.variant % 5 == 0 => VolumeCommand::WantReplicas { volume, count: action.variant % 4 }.into(),
+            4 if action.variant.is_multiple_of(5) => {
+                VolumeCommand::WantReplicas { volume, count: action.variant % 4 }.into()
+            }
             4 if action.variant % 5 == 1 => VolumeCommand::ReserveSpace { volume, bytes: 1 << 20 }.into(),
             4 => {
                 VolumeCommand::SetReplicaCount { volume, pools: (!odd).then_some(pool).into_iter().collect(), version }

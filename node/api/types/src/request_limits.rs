@@ -151,7 +151,8 @@ mod tests {
 
     #[test]
     fn each_limit_of_a_body_is_exact_at_any_depth() {
-        let bodies: [(usize, fn(usize) -> Value); 6] = [
+        type BodyOfSize = fn(usize) -> Value;
+        let bodies: [(usize, BodyOfSize); 6] = [
             (TEXT_BYTES_MAX, |bytes| json!({ "vm": { "nics": [{ "new_field": "x".repeat(bytes) }] } })),
             (TEXT_BYTES_MAX, |bytes| json!({ "vms": ["x".repeat(bytes)] })),
             (TEXT_BYTES_MAX, |bytes| json!({ "vms": { "x".repeat(bytes): 1 } })),

@@ -12,7 +12,7 @@ use crate::{
 
 pub(crate) const EXAMPLES: &str = "Examples:
   pollux guard show
-  pollux guard decide on                           # after an upgrade or an import
+  pollux guard decide on                           # after an upgrade
   pollux guard reserve br0,vlan=20 192.0.2.1       # the gateway
 
 The guard of a NIC drops the frames in which its guest poses as another machine, a DHCP server or a router. \
