@@ -18,7 +18,7 @@ pub const CONTROL_BYTES_MAX: usize = MIB;
 pub const CONSENSUS_BYTES_MAX: usize = 4 * MIB;
 /// Maximum size of the whole cluster state, encoded as one value on disk or assembled from chunks, never as one
 /// message; in bytes.
-pub const STATE_BYTES_MAX: usize = 512 * MIB;
+pub const STATE_BYTES_MAX: usize = 576 * MIB;
 
 /// Maximum size of the device state of one VM, in bytes. Usual are a few hundred KiB, or a few MiB with UEFI firmware.
 pub const DEVICE_STATE_BYTES_MAX: usize = 64 * MIB;

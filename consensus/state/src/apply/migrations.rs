@@ -8,7 +8,9 @@ use alloc::{format, string::String};
 
 use super::{ApplyResult, EventSubject, LogEntryApplier, require_operator};
 use crate::{
+    ClusterState,
     command::{ApplyOutcome, Refusal},
+    feature_level::INHERITED_NESTING_REFUSED_SINCE,
     id::{Generation, Incarnation, NodeId, OpId, Owner, VmId},
     limits::{BANDWIDTH, BLACKOUT_MS},
     operation::{MigrationOptions, MigrationReport, Operation, OperationKind, OperationResult, VolumeMigratingWithVm},
@@ -16,6 +18,7 @@ use crate::{
     vm::{
         DesiredVmState, Vm,
         VmOwnershipPhase::{Migrating, Running, Stopped, SwitchedOver},
+        VmSpec,
     },
 };
 
@@ -364,4 +367,12 @@ pub(super) fn check_bandwidth(bandwidth: Option<u64>) -> Result<(), Refusal> {
     let min = BANDWIDTH.start();
     let max = BANDWIDTH.end();
     Err(Refusal::invalid("bandwidth", format!("{requested} bytes/s; give {min} to {max} bytes/s")))
+}
+
+impl ClusterState {
+    /// [`VmSpec::nesting_blocker`], as far as the log enforces it at the cluster's level.
+    pub(super) fn nesting_refusal(&self, spec: &VmSpec) -> Option<String> {
+        let is_enforced = spec.hardware_version >= 1 || self.level >= INHERITED_NESTING_REFUSED_SINCE;
+        if is_enforced { spec.nesting_blocker() } else { None }
+    }
 }

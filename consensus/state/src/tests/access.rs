@@ -113,7 +113,7 @@ fn the_log_refuses_changes_outside_a_users_scope() {
     let mut by_ann = |command: Command| Proposal { user: Some("ann".into()), ..cluster.proposal(N1, command) };
     let delete = VmCommand::DeleteVm { vm: VmId(1) }.into();
     let foreign = [set_desired(DesiredVmState::Running), delete, attach(0)].map(&mut by_ann);
-    let own = by_ann(create("mine", N1, DesiredVmState::Stopped { force: false }));
+    let own = by_ann(super::teams::tagged_vm("mine", &[], None, ""));
 
     for proposal in foreign {
         let unchecked = cluster.state.clone().apply_with(&ApplySafetyChecks::without_scope_check(), 9_999, &proposal);

@@ -95,7 +95,7 @@ fn nested_virtualisation_is_off_unless_requested_and_blocks_vms_of_any_version()
 #[test]
 fn log_refuses_to_copy_an_older_vm_with_nested_virtualisation_from_its_level_on() {
     let at_level = |level| {
-        let mut cluster = ClusterStateFixture::with_web_running();
+        let mut cluster = super::fixture::upgraded(ClusterStateFixture::with_web_running());
         cluster.state.level = level;
         let web = &mut cluster.state.vms.get_mut(&WEB).expect("web").spec;
         (web.hardware_version, web.cpu) = (0, "host".into());
@@ -111,8 +111,7 @@ fn log_refuses_to_copy_an_older_vm_with_nested_virtualisation_from_its_level_on(
 
 #[test]
 fn guest_keeps_the_tsc_frequency_with_which_it_has_booted() {
-    let mut cluster = ClusterStateFixture::with_web();
-    cluster.state.level = crate::feature_level::GUEST_TSC_SINCE;
+    let mut cluster = super::fixture::upgraded(ClusterStateFixture::with_web());
     // Only n2 scales the TSC. Its own frequency is that of n3.
     for (node, khz, scales) in [(N1, 2_000_000, false), (N2, 3_000_000, true), (N3, 3_000_000, false)] {
         let facts = &mut cluster.state.nodes.get_mut(&node).expect("a node").capabilities;

@@ -203,7 +203,9 @@ fn a_team_lifts_its_own_limits_but_not_those_of_an_admin() {
 #[test]
 fn a_limit_from_before_the_upgrade_counts_as_an_admins() {
     let mut cluster = with_teams_at(TEAM_SAFEGUARDS_SINCE - 1);
-    cluster.accept(N1, tagged_vm("web", &["shop"], Some(20), ""));
+    let annotations = crate::annotations::Annotations { tags: ["shop".into()].into(), ..Default::default() }.boxed();
+    let spec = crate::vm::VmSpec { annotations, ..spec("web") };
+    cluster.accept(N1, Command::CreateVm { spec, home: N1, desired: DesiredVmState::Stopped { force: false } });
     cluster.accept(N1, limit_iops(100));
     assert_eq!(cluster.propose_as("shop", limit_iops(500)), Ok(()), "older daemons accept it");
 

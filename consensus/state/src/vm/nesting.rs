@@ -6,7 +6,6 @@
 use alloc::{format, string::String};
 
 use super::VmSpec;
-use crate::{ClusterState, feature_level::INHERITED_NESTING_REFUSED_SINCE};
 
 /// The CPU flags for nested virtualisation: Intel's and AMD's.
 const FLAGS: [&str; 2] = ["vmx", "svm"];
@@ -78,13 +77,5 @@ impl VmSpec {
         let assignments = switches().map(|switch| switch.split_once('=').unwrap_or((switch, "on")));
         let (_, value) = assignments.filter(|(name, _)| *name == flag).last()?;
         Some(matches!(value, "on" | "yes" | "true" | "y"))
-    }
-}
-
-impl ClusterState {
-    /// [`VmSpec::nesting_blocker`], as far as the log enforces it at the cluster's level.
-    pub(crate) fn nesting_refusal(&self, spec: &VmSpec) -> Option<String> {
-        let is_enforced = spec.hardware_version >= 1 || self.level >= INHERITED_NESTING_REFUSED_SINCE;
-        if is_enforced { spec.nesting_blocker() } else { None }
     }
 }

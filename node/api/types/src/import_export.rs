@@ -157,7 +157,7 @@ pub struct ImportExportJobView {
     #[serde(default)]
     pub user: Option<String>,
     /// The parts of the original's cloud-init configuration that a clone does not repeat.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default)]
     pub left_out: Vec<String>,
 }
 

@@ -270,7 +270,7 @@ pub struct VmView {
     #[serde(default)]
     pub managed_by: String,
     /// The devices that its firmware tries before the others.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default)]
     pub boot_order: Vec<String>,
 }
 

@@ -7,13 +7,13 @@ use pollux_http::caller;
 use pollux_state::{
     ClusterState,
     event::ClusterEvent,
-    id::{VmId, VolumeId},
+    id::{NodeId, VmId, VolumeId},
     operation::{Operation, OperationKind},
     vm::Vm,
     volume::Volume,
 };
 
-use crate::{cluster_handle::DownNodes, name_list_format::format_names};
+use crate::name_list_format::format_names;
 
 /// True unless the user is limited to tags.
 pub(crate) fn everything() -> bool {
@@ -70,7 +70,7 @@ pub(crate) fn transfer(job: &ImportExportJobView) -> bool {
 }
 
 /// Removes what the cluster's status says about hidden objects. `healthy` still describes the whole cluster.
-pub(crate) fn restrict_status(state: &ClusterState, down: &DownNodes, mut view: ClusterView) -> ClusterView {
+pub(crate) fn restrict_status(state: &ClusterState, down: &BTreeSet<NodeId>, mut view: ClusterView) -> ClusterView {
     // Only a user who is limited to tags has anything hidden (safety rule 34).
     if everything() {
         return view;

@@ -150,7 +150,8 @@ fn a_vm_that_was_handed_over_is_not_pruned() {
     let cluster = TestCluster::with_pool();
     cluster.add_user("ann", "admin --tag hr --net br0");
     let site = |tags: &str| {
-        let vm = |name| format!("volume.{name}.size = '1M'\nvm.{name} = {{ volumes = ['{name}'], start = false }}\n");
+        let rest = "kernel = '/boot/vmlinuz', start = false";
+        let vm = |name| format!("volume.{name}.size = '1M'\nvm.{name} = {{ volumes = ['{name}'], {rest} }}\n");
         let own = format!("vm.own = {{ kernel = '/boot/vmlinuz', start = false, tags = [{tags}] }}");
         format!("site = 'shop'\n{}{}{own}", vm("retagged"), vm("given"))
     };

@@ -36,7 +36,8 @@ fn status_notices_what_a_restart_would_lack() {
     cluster.wait_json("vm why web", |why| {
         problem(&why["troubles"], "no_restart_target").is_some_and(|found| found["what"].to_string().contains("br0"))
     });
-    assert!(cluster.block_on(cluster.client("n3").metrics()).unwrap().contains("\npollux_vms_at_risk 1\n"));
+    let leader = cluster.client(status["leader"].as_str().unwrap());
+    assert!(cluster.block_on(leader.metrics()).unwrap().contains("\npollux_vms_at_risk 1\n"));
 
     cluster.set_fakes(|fakes| fakes.blockers.clear());
     cluster.wait_healthy();
@@ -52,7 +53,11 @@ fn remedy_for_a_disk_on_one_other_host_makes_the_cluster_healthy() {
     assert_eq!(found["subjects"]["nodes"], json!(["n2"]), "{status}");
 
     let (_, command) = found["todo"].as_str().unwrap().split_once("`pollux ").unwrap();
+    // A fake guest opens no disks, so the new replica is filled only while the VM is stopped.
+    cluster.run("vm stop web").success();
     cluster.run(command.trim_end_matches('`')).success();
+    cluster.wait_healthy();
+    cluster.run("vm start web --node n1 --wait").success();
     cluster.wait_healthy();
 }
 

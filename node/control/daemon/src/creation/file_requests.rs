@@ -26,6 +26,8 @@ impl TransferService {
         request: ImportVolume,
         job: PendingJob,
     ) -> Result<ImportExportJobView, ApiError> {
+        // Before the pools are looked up, so that a witness gives the same answer whichever are named.
+        self.cluster.reject_on_witness("write to a volume")?;
         let state = self.cluster.current_state().await;
         let replicas = self.volumes.new_replicas(&state, &request.pools, None).await?;
         let volume = self.imported_volume(&state, name, request, replicas).await?;

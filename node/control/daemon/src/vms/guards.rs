@@ -27,12 +27,12 @@ use crate::{
 
 impl VmService {
     pub(crate) async fn set_nic_guard(&self, name: &str, mac: &str, request: SetNicGuard) -> Result<VmView, ApiError> {
+        let state = self.cluster.current_state().await;
+        let vm = find_vm(&state, name)?;
         if request == SetNicGuard::default() {
             return Err(ApiError::invalid("give `guard`, `allow`, `deny`, `add_ips` or `remove_ips`").vm(name));
         }
         let change = Box::new(guard_change_from_api(&request)?);
-        let state = self.cluster.current_state().await;
-        let vm = find_vm(&state, name)?;
         find_nic(vm, mac)?;
         self.cluster.propose(VmCommand::ChangeNicGuard { vm: vm.id, mac: parse_mac(mac)?, change }.into()).await?;
         self.vm_view_by_name(name).await
