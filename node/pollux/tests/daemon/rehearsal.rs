@@ -3,7 +3,7 @@
 use pollux_api::Blocker;
 use serde_json::{Value, json};
 
-use crate::harness::TestCluster;
+use crate::harness::{TestCluster, wait_until};
 
 /// Three hosts with pools. The protected VM `web` runs on n1, and has its volume there and on n2.
 fn with_protected_vm() -> TestCluster {
@@ -36,8 +36,10 @@ fn status_notices_what_a_restart_would_lack() {
     cluster.wait_json("vm why web", |why| {
         problem(&why["troubles"], "no_restart_target").is_some_and(|found| found["what"].to_string().contains("br0"))
     });
-    let leader = cluster.client(status["leader"].as_str().unwrap());
-    assert!(cluster.block_on(leader.metrics()).unwrap().contains("\npollux_vms_at_risk 1\n"));
+    // Only the leader asks the hosts, and only the first daemon of a process exports metrics.
+    cluster.elect("n1");
+    let metrics = || cluster.scrape("GET /metrics");
+    wait_until("the VM to count as at risk", metrics, |metrics| metrics.contains("\npollux_vms_at_risk 1\n"));
 
     cluster.set_fakes(|fakes| fakes.blockers.clear());
     cluster.wait_healthy();
