@@ -104,6 +104,8 @@ impl Consensus {
             | Command::Image(_)
             | Command::ChangeSettings { .. }
             | Command::SetDefaultPool { .. }
+            | Command::SetDefaultProtection { .. }
+            | Command::SetMemoryOvercommit { .. }
             | Command::DecideGuards { .. }
             | Command::ReserveIps { .. }
             | Command::SetRack { .. }

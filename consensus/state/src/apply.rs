@@ -30,6 +30,7 @@ mod imposed_limits;
 mod jobs;
 mod lockstep_pairs;
 pub mod lookup;
+mod memory_admission;
 mod memory_budgets;
 mod migration_queue;
 mod migration_volumes;
@@ -258,6 +259,7 @@ pub struct ApplySafetyChecks {
     one_run_per_due_time: bool,
     enforce_scopes: bool,
     enforce_memory_budgets: bool,
+    enforce_memory_admission: bool,
     /// The level from which pools exist: 0, except in tests that introduce a new kind of entry.
     pub(crate) pools_level: u32,
 }
@@ -277,6 +279,7 @@ impl Default for ApplySafetyChecks {
             one_run_per_due_time: true,
             enforce_scopes: true,
             enforce_memory_budgets: true,
+            enforce_memory_admission: true,
             pools_level: 0,
         }
     }
@@ -354,6 +357,12 @@ impl ApplySafetyChecks {
     #[must_use]
     pub fn without_memory_budgets() -> Self {
         Self { enforce_memory_budgets: false, ..Self::default() }
+    }
+
+    /// VMs start, migrate and grow whatever memory their hosts have.
+    #[must_use]
+    pub fn without_memory_admission() -> Self {
+        Self { enforce_memory_admission: false, ..Self::default() }
     }
 
     /// A failed migration also removes the new replicas of other operations.
@@ -506,7 +515,7 @@ impl LogEntryApplier<'_> {
     fn execute(&mut self) -> ApplyResult {
         self.check_proposer()?;
         self.state.check_level(self.safety_checks, &self.proposal.command)?;
-        let outcome = self.apply_within_scope(Self::apply_command)?;
+        let outcome = self.apply_within_scope(Self::apply_within_memory)?;
         // Any accepted entry may have consequences elsewhere, such as a queued migration that can start now.
         self.run_follow_ups();
         Ok(outcome)
@@ -555,6 +564,8 @@ impl LogEntryApplier<'_> {
             Command::DrainNode { node, drain } => self.drain_node(*node, drain.as_ref()),
             Command::ChangeSettings { rebuild, auto_balance } => self.change_settings(*rebuild, *auto_balance),
             Command::SetDefaultPool { name } => self.set_default_pool(name.as_deref()),
+            Command::SetDefaultProtection { protection } => self.set_default_protection(*protection),
+            Command::SetMemoryOvercommit { percent } => self.set_memory_overcommit(*percent),
             Command::SetMemoryBudget { node, mib } => self.set_memory_budget(*node, *mib),
             Command::DecideGuards { mode } => self.decide_guards(*mode),
             Command::ReserveIps { reserve, release } => self.reserve_ips(reserve, release),
@@ -620,6 +631,7 @@ impl LogEntryApplier<'_> {
             VmCommand::ReportHang { vm, expect, incarnation } => self.report_hang(*vm, *expect, *incarnation),
             VmCommand::Plug { vm, expect, incarnation, device } => self.plug(*vm, *expect, *incarnation, device),
             VmCommand::Unplug { vm, expect, incarnation, device } => self.unplug(*vm, *expect, *incarnation, device),
+            VmCommand::ReportDiskPause { vm, reason } => self.record_disk_pause(*vm, reason.as_deref()),
             VmCommand::EndOutage { vm, breakdown } => self.end_outage(*vm, *breakdown),
         }
     }

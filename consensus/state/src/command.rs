@@ -41,7 +41,7 @@ use crate::{
     node::{DrainSpec, HostCapabilities, NodeLink},
     outage_event_dedup::NodeOrQuorumChange,
     settings::RebuildPolicy,
-    vm::{DesiredVmState, VmPlacementPriority, VmSpec},
+    vm::{DesiredVmState, Protection, VmPlacementPriority, VmSpec},
 };
 
 /// One entry of the log. `id` makes it idempotent: applied twice, it changes the state once and gives the same answer.
@@ -269,6 +269,10 @@ pub enum Command {
         /// `None`: any pool.
         name: Option<String>,
     },
+    /// Set the protection of new VMs whose users name none.
+    SetDefaultProtection { protection: Protection },
+    /// Set the memory that the VMs of a host may have together, in percent of the host's.
+    SetMemoryOvercommit { percent: u32 },
     /// Give this mode to the guard of every NIC that only counts.
     DecideGuards { mode: GuardMode },
     /// Reserve IP addresses, and release others.

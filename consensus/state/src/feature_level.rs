@@ -201,6 +201,12 @@ pub const SHARED_POOLS_SINCE: u32 = 8;
 
 /// Daemons say which requirements of VMs their host does not meet.
 pub const REHEARSAL_SINCE: u32 = 9;
+/// The VMs of a host get no more memory than it has, unless the cluster allows overcommit.
+pub const MEMORY_ADMISSION_SINCE: u32 = 9;
+/// The cluster has a setting for the protection of new VMs, and a volume counts with the replicas that it will get.
+pub const DEFAULT_PROTECTION_SINCE: u32 = 9;
+/// A VM gets an event when its host goes down or returns, and when a disk error pauses it.
+pub const OUTAGE_EVENTS_SINCE: u32 = 9;
 
 impl Command {
     /// The cluster level that this entry needs: the first at which every daemon understands it. The entry is refused
@@ -230,6 +236,8 @@ impl Command {
             Self::ReportCrash { .. } | Self::ReportEntryDrop { .. } => CRASH_RESCUE_SINCE,
             Self::SetMemoryBudget { .. } => MEMORY_BUDGETS_SINCE,
             Self::SetDefaultPool { .. } => DEFAULT_POOL_SINCE,
+            Self::SetDefaultProtection { .. } => DEFAULT_PROTECTION_SINCE,
+            Self::SetMemoryOvercommit { .. } => MEMORY_ADMISSION_SINCE,
             Self::AddSharedPool { .. }
             | Self::AdoptImage { .. }
             | Self::SetCephLogin { .. }

@@ -83,6 +83,7 @@ mod vm_disks;
 pub mod vm_generation_id;
 pub mod vm_limits;
 pub mod volume;
+pub mod volume_copies;
 pub mod volume_restore;
 
 #[cfg(test)]

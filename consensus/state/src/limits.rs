@@ -181,6 +181,8 @@ pub const MIGRATIONS_PER_NODE_MAX: usize = 2;
 pub const BASE_SHARE_MIB_MIN: u64 = 512;
 /// A node's memory budget as a user sets it, in MiB: up to 16 TiB.
 pub const MEMORY_BUDGET_MIB: core::ops::RangeInclusive<u64> = BASE_SHARE_MIB_MIN..=16 << 20;
+/// The memory that the VMs of a host may be allowed together, in percent of the host's.
+pub const MEMORY_OVERCOMMIT_PERCENT: core::ops::RangeInclusive<u32> = 100..=10_000;
 /// Undo data that a secondary keeps for one disk, in MiB.
 pub const UNDO_MIB_MAX: u64 = 256;
 /// Output that a primary holds for one NIC, in MiB.

@@ -165,6 +165,8 @@ const TPM: &str = "tpm";
 
 /// Key for the MTUs of the bridges.
 const MTUS: &str = "mtus";
+/// Key for the gateways that the host reaches through its bridges.
+const GATEWAYS: &str = "gateways";
 
 /// Key for the CPUs' x86-64 level.
 const X86_64: &str = "x86-64";
@@ -320,23 +322,47 @@ impl HostCapabilities {
 
     /// Adds the MTUs of the bridges, in bytes. Bridges for which there is no room are left out.
     #[must_use]
-    pub fn with_mtus<'a>(mut self, bridges: impl IntoIterator<Item = (&'a str, u32)>) -> Self {
+    pub fn with_mtus<'a>(self, bridges: impl IntoIterator<Item = (&'a str, u32)>) -> Self {
+        self.with_bridge_values(MTUS, bridges)
+    }
+
+    /// Adds the gateways of the host's routes, each with its bridge, as many as fit.
+    #[must_use]
+    pub fn with_gateways<'a>(self, gateways: impl IntoIterator<Item = (&'a str, core::net::IpAddr)>) -> Self {
+        self.with_bridge_values(GATEWAYS, gateways)
+    }
+
+    /// The gateways that the host had when the daemon started, each with its bridge.
+    pub fn gateways(&self) -> impl Iterator<Item = (&str, core::net::IpAddr)> {
+        self.bridge_values(GATEWAYS).filter_map(|(bridge, address)| Some((bridge, address.parse().ok()?)))
+    }
+
+    fn with_bridge_values<'a>(
+        mut self,
+        key: &str,
+        values: impl IntoIterator<Item = (&'a str, impl core::fmt::Display)>,
+    ) -> Self {
         let mut text = String::new();
-        for (bridge, mtu) in bridges {
-            let entry = alloc::format!("{bridge}={mtu} ");
+        for (bridge, value) in values {
+            let entry = alloc::format!("{bridge}={value} ");
             if text.len() + entry.len() <= HOST_INFO_MAX {
                 text.push_str(&entry);
             }
         }
-        self.extra.insert(MTUS.into(), text);
+        if !text.is_empty() {
+            self.extra.insert(key.into(), text);
+        }
         self
+    }
+
+    fn bridge_values(&self, key: &str) -> impl Iterator<Item = (&str, &str)> {
+        self.extra.get(key).into_iter().flat_map(|text| text.split(' ')).filter_map(|entry| entry.split_once('='))
     }
 
     /// The MTU of a bridge when the daemon started, in bytes; `None`: unknown.
     #[must_use]
     pub fn mtu_of(&self, bridge: &str) -> Option<u32> {
-        let mut entries = self.extra.get(MTUS)?.split(' ').filter_map(|entry| entry.split_once('='));
-        let (_, mtu) = entries.find(|(name, _)| *name == bridge)?;
+        let (_, mtu) = self.bridge_values(MTUS).find(|(name, _)| *name == bridge)?;
         mtu.parse().ok()
     }
 

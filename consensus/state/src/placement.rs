@@ -8,9 +8,11 @@
 mod compatibility;
 mod failover;
 mod host_facts;
+mod lasting_exposure;
 mod memory_budget;
 mod racks;
 mod rehearsal;
+mod remedy;
 mod secondaries;
 
 use alloc::{
@@ -38,6 +40,7 @@ pub use host_facts::{HostFacts, HostRequirement};
 pub use memory_budget::{MemoryBudget, pair_share_mib};
 pub use racks::RackRisk;
 pub use rehearsal::{Circumstances, Rehearsal};
+pub use remedy::Remedy;
 pub use secondaries::{candidate_has_replicas, secondary_candidates};
 
 /// vCPUs per host CPU at which the host counts as full: most guests are idle most of the time.
@@ -181,7 +184,7 @@ impl<'a> VmScheduler<'a> {
                 destination.insert(vm.id, to.node);
             }
             for node in occupied_nodes(vm, destination.get(&vm.id).copied()) {
-                allocated.entry(node).or_default().add(&vm.spec);
+                allocated.entry(node).or_default().add(largest_spec(vm));
             }
             // During an upgrade to this level, the hosts must take the VMs that they took before it.
             if state.level >= MEMORY_BUDGETS_SINCE {
@@ -275,13 +278,13 @@ impl<'a> VmScheduler<'a> {
 
     /// The message of a blocker if `node` lacks unallocated memory for `guest`; `None` if it fits.
     fn check_memory(&self, guest: VmToPlace<'_>, node: &Node) -> Option<String> {
+        let mut needed = needed_mib(self.existing_vm(guest).map_or(guest.spec, largest_spec));
         // VMs that must share its node and have to migrate too need capacity there as well.
-        let mut needed = needed_mib(guest.spec);
         for id in related_vms(&self.affinity, guest.id, &guest.placement.together_with) {
             // A node is vacating if it is being drained or is unresponsive.
             let has_to_migrate = self.location(id).is_some_and(|location| self.is_vacating(location));
             if has_to_migrate && let Some(vm) = self.state.vms.get(&id) {
-                needed = needed.saturating_add(needed_mib(&vm.spec));
+                needed = needed.saturating_add(needed_mib(largest_spec(vm)));
             }
         }
         let free = self.free_mib(node);
@@ -448,32 +451,33 @@ impl<'a> VmScheduler<'a> {
         if let Some(before) = self.location(vm.id)
             && uses_resources(vm)
         {
-            self.allocated.entry(before).or_default().remove(&vm.spec);
+            self.allocated.entry(before).or_default().remove(largest_spec(vm));
         }
         self.assigned.insert(vm.id, to);
-        self.allocated.entry(to).or_default().add(&vm.spec);
+        self.allocated.entry(to).or_default().add(largest_spec(vm));
     }
 
     /// The blocker on the node that comes closest to being suitable for `guest`.
     #[must_use]
     pub fn explain_no_fit(&self, guest: VmToPlace<'_>, except: Option<NodeId>) -> String {
-        explain(self.nearest_blocker(guest, except))
+        explain(self.nearest_blocker(guest, except).map(|(_, blocker)| blocker))
     }
 
-    fn nearest_blocker(&self, guest: VmToPlace<'_>, except: Option<NodeId>) -> Option<PlacementBlocker> {
+    fn nearest_blocker(&self, guest: VmToPlace<'_>, except: Option<NodeId>) -> Option<(NodeId, PlacementBlocker)> {
         let others = self.state.hosts().filter(|node| Some(node.id) != except);
-        nearest(others.map(|node| self.blockers(guest, node)))
+        nearest(others.map(|node| (node.id, self.blockers(guest, node))))
     }
 
     /// Tells users why `vm` cannot live-migrate from `from`: the first blocker on the host that has the fewest.
     #[must_use]
     pub fn explain_no_live_fit(&self, vm: &Vm, from: NodeId) -> String {
         let others = self.state.hosts().filter(|node| node.id != from);
-        explain(nearest(others.map(|node| {
+        let nearest = nearest(others.map(|node| {
             let mut blockers = self.blockers(vm.into(), node);
             blockers.extend(self.live_blockers(vm, from, node.id));
-            blockers
-        })))
+            (node.id, blockers)
+        }));
+        explain(nearest.map(|(_, blocker)| blocker))
     }
 
     /// The node on which `vm` runs or starts, after the assignments so far.
@@ -490,7 +494,7 @@ impl<'a> VmScheduler<'a> {
     #[must_use]
     pub fn free_mib(&self, node: &Node) -> u64 {
         let allocation = self.allocation(node);
-        capacity_mib(node).saturating_sub(allocation.mib + allocation.pairs_mib)
+        self.state.allocatable_mib(node).saturating_sub(allocation.mib + allocation.pairs_mib)
     }
 
     /// The allocated share of a node's memory, in percent.
@@ -563,9 +567,10 @@ fn check_has_qemu(node: &Node) -> Option<String> {
     Some(format!("{} has no QEMU", node.name))
 }
 
-/// The first blocker of the node that has the fewest.
-fn nearest(blockers_by_node: impl Iterator<Item = Vec<PlacementBlocker>>) -> Option<PlacementBlocker> {
-    blockers_by_node.min_by_key(Vec::len)?.into_iter().next()
+/// The node that has the fewest blockers, with its first.
+fn nearest(nodes: impl Iterator<Item = (NodeId, Vec<PlacementBlocker>)>) -> Option<(NodeId, PlacementBlocker)> {
+    let (node, blockers) = nodes.min_by_key(|(_, blockers)| blockers.len())?;
+    Some((node, blockers.into_iter().next()?))
 }
 
 fn explain(nearest: Option<PlacementBlocker>) -> String {
@@ -629,6 +634,11 @@ fn missing_capabilities(spec: &VmSpec, node: &Node) -> usize {
 #[must_use]
 pub fn needed_mib(spec: &VmSpec) -> u64 {
     spec.memory_mib.saturating_add(QEMU_OVERHEAD_MIB)
+}
+
+/// The VM's present settings, or those for its next start if they have more memory. The guest may reboot at any time.
+fn largest_spec(vm: &Vm) -> &VmSpec {
+    vm.next_spec.as_deref().filter(|next| next.memory_mib > vm.spec.memory_mib).unwrap_or(&vm.spec)
 }
 
 /// Memory of a host for guests and their pairs, in MiB. A host that does not report it counts as having enough.

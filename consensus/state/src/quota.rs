@@ -40,7 +40,7 @@ pub struct QuotaUsage {
 impl QuotaUsage {
     /// Adds a VM with its size now or at its next start, whichever is larger.
     pub(crate) fn add_vm(&mut self, vm: &Vm) {
-        let next: &VmSpec = vm.next_spec.as_deref().unwrap_or(&vm.spec);
+        let next: &VmSpec = vm.next_start_spec();
         self.vcpus += u64::from(vm.spec.vcpus.max(next.vcpus));
         self.memory_mib += vm.spec.memory_mib.max(next.memory_mib);
     }

@@ -257,6 +257,9 @@ pub enum Refusal {
         /// The smallest budget into which it would fit.
         sufficient_mib: u64,
     },
+    /// The VMs of a host would have more memory than the host.
+    #[error("{node} has {free_mib} MiB of unallocated memory, and VM {vm} needs {needed_mib} MiB")]
+    InsufficientMemory { node: String, vm: String, needed_mib: u64, free_mib: u64 },
 }
 
 /// The reason why a join token is refused.

@@ -109,7 +109,7 @@ pub struct CasGuardedVmSettings {
 impl From<&Vm> for CasGuardedVmSettings {
     fn from(vm: &Vm) -> Self {
         // The first start assigns the UUID, which is not a user's change.
-        let spec = VmSpec { uuid: None, ..vm.next_spec.as_deref().unwrap_or(&vm.spec).clone() };
+        let spec = VmSpec { uuid: None, ..vm.next_start_spec().clone() };
         Self { spec, placement: vm.placement.clone(), protection: vm.protection }
     }
 }
@@ -660,6 +660,12 @@ impl Vm {
     #[must_use]
     pub fn needs_lease(&self) -> bool {
         self.protection != Protection::None && !self.has_synced_secondary()
+    }
+
+    /// The settings with which its guest boots next: those with the pending changes, if it has any.
+    #[must_use]
+    pub fn next_start_spec(&self) -> &VmSpec {
+        self.next_spec.as_deref().unwrap_or(&self.spec)
     }
 
     /// How long its owner's host may be unresponsive before it is started elsewhere, in milliseconds.

@@ -131,10 +131,13 @@ impl Provider {
 
         let is_replacement = !replaced_by.is_empty();
         let checked = self.check_change(client, kind, prior.as_ref(), planned.as_ref(), is_replacement).await;
-        let diagnostics = match checked {
+        let mut diagnostics = match checked {
             Ok(()) => Vec::new(),
             Err(objection) => report_objection(client, objection).await,
         };
+        if let Some(Err(error)) = planned.as_ref().map(|planned| kind.check_replaceable(planned, &replaced_by)) {
+            diagnostics.extend(report(error));
+        }
 
         let path = |name: &str| AttributePath { steps: vec![PathStep { attribute_name: name.into() }] };
         let requires_replace = replaced_by.into_iter().map(path).collect();
@@ -246,7 +249,8 @@ fn upgrade(request: UpgradeRequest) -> Result<StateResponse> {
 }
 
 async fn new_client(Config { cluster, key }: Config, warn: impl FnOnce(String)) -> Result<ApiClient, ApiError> {
-    let local = ApiClient::new(env::var_os("POLLUX_SOCKET").unwrap_or_else(|| DEFAULT_SOCKET.into()));
+    let local = ApiClient::new(env::var_os("POLLUX_SOCKET").unwrap_or_else(|| DEFAULT_SOCKET.into()))
+        .allow_unprotected(env::var_os("POLLUX_ALLOW_UNPROTECTED").is_some_and(|value| value == "true"));
     let Some(addresses) = cluster.or_else(addresses_from_env) else { return Ok(local) };
 
     let key = key.or_else(|| env::var("POLLUX_KEY").ok()).or_else(|| fs::read_to_string(default_key_file()).ok());

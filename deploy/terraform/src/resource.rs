@@ -15,6 +15,9 @@ use crate::attributes::{AttributeSpec, Usage, Values, has_unknown, is_empty, ref
 const DETACH_TIMEOUT: Duration = Duration::from_secs(30);
 const DETACH_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The attribute that lets a change of another one replace an object with data.
+pub(crate) const ALLOW_REPLACE: &str = "allow_replace";
+
 /// A kind of object in the cluster.
 #[async_trait]
 pub(crate) trait Kind: Sync {
@@ -155,6 +158,20 @@ impl dyn Kind {
             self.mark_changing(prior, values);
         }
         replaced_by
+    }
+
+    /// Refuses to replace an object with data because of these attributes, unless its configuration allows that.
+    pub(crate) fn check_replaceable(&self, planned: &Values, changed: &[&str]) -> Result<(), ApiError> {
+        let has_data = self.names_of(&[Usage::Optional]).contains(&ALLOW_REPLACE);
+        if changed.is_empty() || !has_data || planned.get(ALLOW_REPLACE).and_then(Value::as_bool) == Some(true) {
+            return Ok(());
+        }
+        let message =
+            format!("a change of {} would replace this {}, and destroy its data", changed.join(" and "), self.noun());
+        Err(ApiError::new(ErrorCode::DataLossRisk, message).hint(
+            "undo the change, or set `allow_replace = true`. To rename it, use `pollux vm rename` or `volume rename`, \
+             remove it from the state, and import it",
+        ))
     }
 
     /// Creates the object, and fills in the unknown values.

@@ -20,6 +20,7 @@ use crate::{
         Type::{Bool, Number, ObjectList, Text, TextList, TextSet},
         Usage, Values, from_json, parse, unknown,
     },
+    resource::ALLOW_REPLACE,
     resource::Kind,
     volume::GIB,
 };
@@ -156,6 +157,12 @@ impl Kind for Vm {
                 Bool,
                 Usage::Optional,
                 "Cut its power when it is destroyed, instead of shutting the guest down. Apply it before that.",
+            ),
+            AttributeSpec(
+                ALLOW_REPLACE,
+                Bool,
+                Usage::Optional,
+                "Let a change replace it, which destroys its own disks.",
             ),
             AttributeSpec("host", Text, Usage::Computed, "The host on which it is now."),
             AttributeSpec("mac_addresses", TextList, Usage::Computed, "The MAC addresses of its NICs."),

@@ -13,10 +13,10 @@ use serde_json::json;
 use crate::{
     attributes::{
         AttributeSpec,
-        Type::{Number, Text, TextList},
+        Type::{Bool, Number, Text, TextList},
         Usage, Values, from_json, parse,
     },
-    resource::Kind,
+    resource::{ALLOW_REPLACE, Kind},
 };
 
 pub(crate) const GIB: u64 = 1 << 30;
@@ -52,6 +52,7 @@ impl Kind for Volume {
                 Usage::Optional,
                 "The pools in which it is created, as NODE:POOL or as the name of a shared pool. A later change has no effect.",
             ),
+            AttributeSpec(ALLOW_REPLACE, Bool, Usage::Optional, "Let a change replace it, which destroys its data."),
             AttributeSpec("serial", Text, Usage::Computed, "The guest finds it as /dev/disk/by-id/virtio-SERIAL."),
         ]
     }

@@ -7,7 +7,7 @@
 //! Replies are decoded one attribute at a time. `netlink-packet-route` rejects a whole message for a single attribute
 //! that it cannot parse, such as one that a newer kernel has extended.
 
-use std::{io, ops::RangeInclusive, time::Duration};
+use std::{io, net::IpAddr, ops::RangeInclusive, time::Duration};
 
 use netlink_packet_core::{
     DecodeError, DefaultNla, Emitable, ErrorBuffer, NLA_F_NESTED, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR,
@@ -57,6 +57,8 @@ const VLAN_MESSAGE_BYTES: usize = 8;
 const VLAN_INFO_BYTES: usize = 4;
 /// The size of `struct ifinfomsg`.
 const LINK_HEADER_BYTES: usize = 16;
+/// The size of `struct rtmsg`.
+const ROUTE_HEADER_BYTES: usize = 12;
 
 /// An interface as the kernel describes it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -73,7 +75,7 @@ pub(crate) struct NetInterfaceInfo {
     pub(crate) carrier: bool,
     /// The bridge (or whatever else) it is a port of.
     pub(crate) master: Option<u32>,
-    /// The index of the other end, if it is a veth.
+    /// The index of the other end, if it is a veth; of its parent, if it is a VLAN.
     pub(crate) peer: Option<u32>,
     /// The ID of the namespace of that end, if it is not this one.
     pub(crate) peer_namespace: Option<u32>,
@@ -160,6 +162,17 @@ pub(crate) fn links() -> io::Result<Vec<NetInterfaceInfo>> {
         }
     }
     Err(io::Error::other("the interfaces changed faster than they could be listed"))
+}
+
+/// The gateways of all routes, each with the index of its interface.
+pub(crate) fn gateways() -> io::Result<Vec<(u32, IpAddr)>> {
+    let reply = request(libc::RTM_GETROUTE, NLM_F_DUMP, &[0; ROUTE_HEADER_BYTES])?;
+    let gateway = |body: &[u8]| {
+        let attributes = body.get(ROUTE_HEADER_BYTES..)?;
+        let index = parse_u32(values(attributes, libc::RTA_OIF).next()?).ok()?;
+        Some((index, netlink_packet_core::parse_ip(values(attributes, libc::RTA_GATEWAY).next()?).ok()?))
+    };
+    Ok(reply.bodies().filter_map(gateway).collect())
 }
 
 /// The VLANs of the ports of all bridges, by the port's number.

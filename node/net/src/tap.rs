@@ -175,7 +175,14 @@ impl Tap {
 
         let file = sys::watch(file).map_err(failed("watching the file"))?;
         let tap = Self { name: name.to_owned(), index, bridge: bridge.to_owned(), mtu, vlans, file };
+        let bridge_mtu = || Ok(netlink::link(bridge)?.map(|link| link.mtu));
+        let mtu_before = bridge_mtu().map_err(failed("looking for the bridge"))?;
         tap.attach(bridge_index)?;
+        // A bridge adopts the MTU of its smallest port, for the host too, until one is set explicitly.
+        if bridge_mtu().map_err(failed("looking for the bridge"))? < mtu_before {
+            let restore = NetInterfaceSettingsPatch { mtu: mtu_before, ..NetInterfaceSettingsPatch::default() };
+            netlink::set_link(bridge_index, restore).map_err(failed("keeping the MTU of the bridge"))?;
+        }
         Ok(tap)
     }
 

@@ -92,7 +92,7 @@ pub fn check_vlans(bridge: &str, vlans: &VlanConfig) -> io::Result<Option<VlanPr
 
 /// A bridge's settings and uplinks.
 fn bridge_uplinks(bridge: &str) -> io::Result<Option<(BridgeSettings, Vec<NetInterfaceInfo>)>> {
-    let links = netlink::links()?;
+    let links = links_with_true_carrier()?;
     let Some(link) = links.iter().find(|link| link.name == bridge && link.is_bridge()) else { return Ok(None) };
     let Some(settings) = link.bridge else { return Ok(None) };
 
@@ -105,6 +105,30 @@ fn bridge_uplinks(bridge: &str) -> io::Result<Option<(BridgeSettings, Vec<NetInt
         ports = ports_of(&links, link.index).filter(may_be_vpn).collect();
     }
     Ok(Some((settings, ports.into_iter().cloned().collect())))
+}
+
+/// All interfaces. A bond without link monitoring keeps its carrier when all its cables are pulled, and so does a VLAN
+/// on it, so the bond's members are asked instead.
+fn links_with_true_carrier() -> io::Result<Vec<NetInterfaceInfo>> {
+    let mut links = netlink::links()?;
+    let bonds = links.iter().filter(|link| link.kind.as_deref() == Some("bond"));
+    let dead: Vec<u32> =
+        bonds.map(|bond| bond.index).filter(|bond| !ports_of(&links, *bond).any(|member| member.carrier)).collect();
+    for link in &mut links {
+        let parent = link.peer.filter(|_| link.kind.as_deref() == Some("vlan"));
+        link.carrier &= !dead.contains(&parent.unwrap_or(link.index));
+    }
+    Ok(links)
+}
+
+/// The gateways that this host reaches through a bridge, each with that bridge.
+///
+/// # Errors
+/// If the kernel does not answer.
+pub fn bridge_gateways() -> io::Result<std::collections::BTreeSet<(String, std::net::IpAddr)>> {
+    let links = netlink::links()?;
+    let bridge_name = |index| Some(links.iter().find(|link| link.index == index && link.is_bridge())?.name.clone());
+    Ok(netlink::gateways()?.into_iter().filter_map(|(index, gateway)| Some((bridge_name(index)?, gateway))).collect())
 }
 
 fn ports_of(links: &[NetInterfaceInfo], master: u32) -> impl Iterator<Item = &NetInterfaceInfo> {
@@ -154,7 +178,7 @@ pub struct BridgeUplink {
 /// # Errors
 /// If the kernel does not answer.
 pub fn all_bridge_uplinks() -> io::Result<BTreeMap<String, Option<BridgeUplink>>> {
-    let links = netlink::links()?;
+    let links = links_with_true_carrier()?;
     let mut bridges = BTreeMap::new();
     for bridge in links.iter().filter(|link| link.is_bridge()) {
         let ports = uplinks(&links, bridge.index)?;

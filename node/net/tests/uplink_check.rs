@@ -61,7 +61,7 @@ fn bonds_are_uplinks_on_debians_kernel() {
     if program == Path::new("/bin/program") {
         in_namespace(|| bond_is_connected_while_any_member_is("active-backup"));
         in_namespace(|| bond_is_connected_while_any_member_is("balance-xor"));
-        return in_namespace(bond_without_link_monitoring_hides_the_loss);
+        return in_namespace(bond_without_link_monitoring_is_judged_by_its_members);
     }
     let mut guest = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/guest/run"));
     let ran = guest.arg(program).args(["bonds_are_uplinks", "--ignored", "--nocapture"]).output().unwrap();
@@ -96,14 +96,35 @@ async fn bond_is_connected_while_any_member_is(mode: &str) {
     wait_until("the uplink is back", || connected() == Some(true)).await;
 }
 
-async fn bond_without_link_monitoring_hides_the_loss() {
+async fn bond_without_link_monitoring_is_judged_by_its_members() {
     add_bond(&["mode", "active-backup", "miimon", "0"]).await;
     ip(&["link", "set", "port0", "down"]);
     ip(&["link", "set", "port1", "down"]);
+    wait_until("the uplink is lost", || connected() == Some(false)).await;
+}
 
-    // Nothing happens that could be waited for. A monitored bond takes a tenth of this.
-    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-    assert_eq!(connected(), Some(true));
+#[test]
+fn gateways_on_a_bridge_are_found() {
+    in_namespace(|| async {
+        let _port = BridgePeer::join();
+        ip(&["address", "add", "192.0.2.2/24", "dev", BRIDGE]);
+        assert!(pollux_net::bridge_gateways().unwrap().is_empty());
+
+        ip(&["route", "add", "default", "via", "192.0.2.1"]);
+        assert_eq!(pollux_net::bridge_gateways().unwrap(), [(BRIDGE.to_owned(), [192, 0, 2, 1].into())].into());
+    });
+}
+
+#[test]
+fn standard_nic_leaves_a_jumbo_bridge_its_mtu() {
+    in_namespace(|| async {
+        ip(&["link", "add", "uplink", "mtu", "9000", "master", BRIDGE, "up", "type", "veth", "peer", "name", "switch"]);
+        let mtu = || pollux_net::bridge_mtu(BRIDGE).unwrap().unwrap().mtu;
+        assert_eq!(mtu(), 9_000);
+
+        let _guest = NicPortWithFakeQemu::start(G1).await;
+        assert_eq!(mtu(), 9_000);
+    });
 }
 
 #[test]

@@ -146,7 +146,7 @@ fn create_vm(testbed: &BenchTestbed, host: &str, name: &str, options: &[&str]) -
         &pool_on(&other),
     ])?;
     let args = ["vm", "create", name, "--node", host, "--memory", "128", "--nic", "br0", "--volume", name];
-    testbed.pollux(&[&args, options].concat()).map(drop)
+    testbed.pollux(&[&args[..], &["--protect", "none"], options].concat()).map(drop)
 }
 
 /// Boots this many Linux guests on `host`.

@@ -99,6 +99,7 @@ fn start_neighbour(testbed: &BenchTestbed) -> Result<()> {
     let initrd = testbed.programs.initrd.to_string_lossy();
     let append = format!("console=ttyS0 quiet no_timer_check pollux.ip={}/24", address.ip());
     let mut args = vec!["vm", "create", NEIGHBOUR, "--node", testbed.source.name(), "--memory", "1024", "--nic", "br0"];
+    args.extend(["--protect", "none"]);
     args.extend(["--kernel", &kernel, "--initrd", &initrd, "--append", &append]);
     testbed.pollux(&args)?;
 

@@ -53,7 +53,7 @@ pub(crate) fn create_vm(testbed: &BenchTestbed, memory_mib: u32, options: &[&str
     let mut args = vec!["vm", "create", NAME, "--node", testbed.source.name(), "--memory", &memory, "--nic", &nic];
     args.extend(["--kernel", &kernel, "--initrd", &initrd, "--append", &append]);
     args.extend(options);
-    args.extend(["--machine", MACHINE, "--cpu", CPU, "--vcpus", VCPUS]);
+    args.extend(["--protect", "none", "--machine", MACHINE, "--cpu", CPU, "--vcpus", VCPUS]);
     testbed.pollux(&args).map(drop)
 }
 

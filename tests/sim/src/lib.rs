@@ -10,6 +10,7 @@
 //! - [`cluster`]: entire daemons. The real consensus, link and VM actors, with a simulated network, disks and machines.
 //! - [`chaos`]: fault injection. The real state machine, with skewed clocks and delayed messages.
 //! - [`healing`]: replica rebuilds. The real planner and state machine, with model hosts, pools and writers.
+//! - [`health`]: a careless operator. The real rehearsal and state machine, with model hosts that change unnoticed.
 //! - [`gateway`]: access to a replica on Ceph or NFS. The real takeover, with model servers and late writes.
 //! - [`placement_bench`]: not a simulation, but a benchmark of the scheduler on a large cluster.
 
@@ -21,6 +22,7 @@ mod failure_report;
 mod fault_counts;
 pub mod gateway;
 pub mod healing;
+pub mod health;
 mod panic_capture;
 pub mod placement_bench;
 pub mod protocol;

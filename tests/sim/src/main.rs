@@ -10,7 +10,8 @@ use std::{
 
 use clap::{Args, Parser, Subcommand};
 use pollux_sim::{
-    FailedSeed, SeedSweepReport, SimCoverageCounts, SimFailure, chaos, cluster, gateway, healing, placement_bench,
+    FailedSeed, SeedSweepReport, SimCoverageCounts, SimFailure, chaos, cluster, gateway, healing, health,
+    placement_bench,
     protocol::{self, ProtocolNegativeControl, ProtocolSimSettings},
     volume,
 };
@@ -46,6 +47,8 @@ enum SimulatorSubcommand {
     Chaos(ChaosSimArgs),
     /// Replica rebuilds: real planner and state machine, model hosts, pools and writers.
     Healing(HealingSimArgs),
+    /// A careless operator: real rehearsal, refusals and state machine, model hosts.
+    Health(HealthSimArgs),
     /// Gateways of a replica on Ceph or NFS: real takeover, model servers and workers.
     Gateway(GatewaySimArgs),
     /// Measure how long the real scheduler takes to plan for the loss of a node in a synthetic cluster.
@@ -142,6 +145,15 @@ struct HealingSimArgs {
 }
 
 #[derive(Args)]
+struct HealthSimArgs {
+    #[command(flatten)]
+    seeds: SeedSweepArgs,
+    /// Enable a deliberate defect, to check that it is detected.
+    #[arg(long)]
+    control: Option<health::HealthNegativeControl>,
+}
+
+#[derive(Args)]
 struct GatewaySimArgs {
     #[command(flatten)]
     seeds: SeedSweepArgs,
@@ -158,6 +170,7 @@ fn main() -> ExitCode {
         Some(SimulatorSubcommand::Cluster(args)) => simulate_cluster(&args),
         Some(SimulatorSubcommand::Chaos(args)) => simulate_chaos(&args),
         Some(SimulatorSubcommand::Healing(args)) => simulate_healing(&args),
+        Some(SimulatorSubcommand::Health(args)) => simulate_health(&args),
         Some(SimulatorSubcommand::Gateway(args)) => simulate_gateway(&args),
         Some(SimulatorSubcommand::Places(args)) => measure_placement(args),
         None => {
@@ -166,6 +179,7 @@ fn main() -> ExitCode {
             let protocol = ProtocolSimArgs { seeds, steps: ProtocolSimSettings::default().steps, control: None };
             let chaos = ChaosSimArgs { seeds, control: None };
             let healing = HealingSimArgs { seeds, control: None };
+            let health = HealthSimArgs { seeds, control: None };
             let gateway = GatewaySimArgs { seeds, control: None };
             let volume = VolumeSimArgs { seeds, steps: volume::VolumeSimSettings::default().steps, control: None };
             let seeds = SeedSweepArgs { seeds: cli.seeds.div_ceil(CLUSTER_RUN_COST), ..seeds };
@@ -176,6 +190,7 @@ fn main() -> ExitCode {
                 & simulate_volume(&volume)
                 & simulate_chaos(&chaos)
                 & simulate_healing(&healing)
+                & simulate_health(&health)
                 & simulate_gateway(&gateway)
                 & simulate_cluster(&cluster)
         }
@@ -184,10 +199,11 @@ fn main() -> ExitCode {
 }
 
 fn measure_placement(PlacementSimArgs { nodes, vms }: PlacementSimArgs) -> bool {
-    let placement_bench::FailoverPlanningTimes { median, max, all, placed, down } =
+    let placement_bench::FailoverPlanningTimes { median, max, rehearsal, refusal, placed, down } =
         placement_bench::measure(nodes, vms);
     println!("losing one of {nodes} nodes with {vms} VMs: planned in {median:.1?} (median), {max:.1?} (maximum)");
-    println!("losing each node in turn: {all:.1?}; {placed} VMs get a new host, {down} get none");
+    println!("the status rehearses all losses in {rehearsal:.1?}; {placed} VMs get a new host, {down} get none");
+    println!("a command is checked in {refusal:.1?}");
     down == 0
 }
 
@@ -217,6 +233,13 @@ fn simulate_healing(args: &HealingSimArgs) -> bool {
     let settings = healing::HealingSimSettings { control, rules: None, print: seeds.trace };
     let enough = control.is_none().then_some(MILESTONES_AFTER);
     simulate("healing", seeds, enough, |seed| healing::run(seed, &settings))
+}
+
+fn simulate_health(args: &HealthSimArgs) -> bool {
+    let HealthSimArgs { seeds, control } = *args;
+    let settings = health::HealthSimSettings { control, print: seeds.trace };
+    let enough = control.is_none().then_some(MILESTONES_AFTER);
+    simulate("health", seeds, enough, |seed| health::run(seed, &settings))
 }
 
 fn simulate_gateway(args: &GatewaySimArgs) -> bool {

@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    hint::black_box,
     time::{Duration, Instant},
 };
 
@@ -9,7 +10,7 @@ use pollux_state::{
     ClusterState,
     id::{Generation, Incarnation, NodeId, Owner, PoolId, ReplicaId, VmId, VolumeId},
     node::{HostCapabilities, Node},
-    placement::VmScheduler,
+    placement::{Circumstances, Rehearsal, VmScheduler},
     vm::{AttachedDisk, DesiredVmState, DiskRole, Protection, Vm, VmOwnershipPhase, VmSpec},
     volume::{Pool, Replica, Volume},
 };
@@ -22,6 +23,7 @@ const HOST_GIB: u64 = 512;
 const VM_GIB: [u64; 5] = [1, 2, 4, 8, 16];
 /// One in this many VMs has an anti-affinity rule.
 const ANTI_AFFINITY_EVERY: u64 = 5;
+const RACKS: u64 = 10;
 const GIB: u64 = 1 << 30;
 
 /// The measurement.
@@ -31,8 +33,10 @@ pub struct FailoverPlanningTimes {
     pub median: Duration,
     /// The longest.
     pub max: Duration,
-    /// All of them, as `pollux cluster status` asks for them.
-    pub all: Duration,
+    /// The loss of each node and each rack, as `pollux cluster status` plays it.
+    pub rehearsal: Duration,
+    /// The check that a command exposes no VM.
+    pub refusal: Duration,
     /// VMs that get a new host, over all plans.
     pub placed: usize,
     /// VMs that get none.
@@ -43,7 +47,6 @@ pub struct FailoverPlanningTimes {
 #[must_use]
 pub fn measure(nodes: u64, vms: u64) -> FailoverPlanningTimes {
     let state = cluster(nodes, vms, &mut SeededSimRng::new(0));
-    let began = Instant::now();
     let mut times = FailoverPlanningTimes::default();
     let mut took: Vec<Duration> = Vec::new();
     for node in state.nodes.keys() {
@@ -55,7 +58,15 @@ pub fn measure(nodes: u64, vms: u64) -> FailoverPlanningTimes {
         times.down += loss.stays_down.len();
     }
     took.sort_unstable();
-    times.all = began.elapsed();
+
+    let began = Instant::now();
+    let given = Circumstances { voters: state.nodes.keys().copied().collect(), ..Circumstances::default() };
+    black_box(Rehearsal::play(&state, &given));
+    times.rehearsal = began.elapsed();
+    let began = Instant::now();
+    black_box(state.newly_exposed_vms(&state, &given.hosts));
+    times.refusal = began.elapsed();
+
     times.median = took.get(took.len() / 2).copied().unwrap_or_default();
     times.max = took.last().copied().unwrap_or_default();
     times
@@ -99,7 +110,7 @@ fn host(id: NodeId) -> Node {
         labels: BTreeSet::new(),
         drain: None,
         witness: false,
-        rack: None,
+        rack: Some(format!("r{}", id.0 % RACKS)),
         memory_budget_mib: None,
         lost_uplinks: Default::default(),
         uplinked_bridges: Default::default(),

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt::Debug};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{FaultHits, SimFailure, chaos, cluster, gateway, healing, protocol, volume};
+use crate::{FaultHits, SimFailure, chaos, cluster, gateway, healing, health, protocol, volume};
 
 /// Counts of a simulation, of one run or of many.
 pub trait SimCoverageCounts: Default + Debug + Send {
@@ -79,5 +79,6 @@ counts!(
     cluster::ClusterSimOutcome,
     chaos::ChaosSimOutcome,
     healing::HealingSimOutcome,
+    health::HealthSimOutcome,
     gateway::GatewaySimOutcome
 );

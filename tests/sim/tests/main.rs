@@ -4,6 +4,7 @@ mod chaos;
 mod cluster;
 mod gateway;
 mod healing;
+mod health;
 mod logging;
 mod protocol;
 mod volume;

@@ -89,6 +89,9 @@ impl TestCluster {
     pub fn start_with(pollux: &Path, nodes: u8) -> Self {
         let cluster = Self::build(pollux, nodes, None, Lab::up);
         cluster.wait_healthy();
+        if pollux == Self::current_binary() {
+            cluster.protect_only_on_request();
+        }
         cluster
     }
 
@@ -103,7 +106,14 @@ impl TestCluster {
             Lab::up(&LabConfig { links: 2, ..config.clone() })
         });
         cluster.wait_healthy();
+        cluster.protect_only_on_request();
         cluster
+    }
+
+    /// A test says so if it wants a VM that is restarted elsewhere, and pauses without a quorum.
+    #[track_caller]
+    fn protect_only_on_request(&self) {
+        let _ = self.run("n1", "cluster set --default-protection none").code(crate::exit::OK);
     }
 
     /// Creates hosts with empty state directories under `dir`, without starting their daemons.

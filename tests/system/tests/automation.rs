@@ -206,6 +206,8 @@ fn opentofu_destroys_no_vm_that_it_could_not_create_again() {
     refused("snapshot before");
 
     place.succeed("pollux snapshot delete web before --yes");
+    refused("user_data would replace this VM");
+    edit(r"s/force_stop .*/&\nallow_replace = true/");
     place.succeed(&apply);
     assert!(web_id() != first && place.json("vm show web")["tpm"] == "web-tpm");
 

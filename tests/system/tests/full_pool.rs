@@ -29,6 +29,8 @@ fn long_guest_on_full_pool_can_be_stopped_or_migrated() {
     pool.fill();
     guest.start_disk_workload(BLOCKS, RATE);
     wait_paused(&cluster);
+    let events = || cluster.run("n2", "events --vm web").json::<serde_json::Value>().to_string();
+    pollux_system_tests::wait_until("its event", events, |events| events.contains("VM web is paused by a disk error"));
 
     // A paused guest cannot handle the power button. It shuts down once there is free space.
     let refused = cluster.run("n3", "vm stop web --timeout 2s");

@@ -35,6 +35,11 @@ fn limits_apply_at_once_and_follow_the_vm() {
     );
     // A limit sets a minimum duration, however fast the machine is.
     wait_until("the IOPS limit", || read_ms(&guest, "vda"), |ms| *ms > 2_500);
+    let limit_wait_us = || {
+        read_ms(&guest, "vda");
+        pollux("top").json::<Value>()["usage"]["vms"]["web"]["limit_wait_us"].as_u64()
+    };
+    wait_until("the wait for the limit to show", limit_wait_us, |us| *us > Some(20_000));
 
     cluster.migrate("n1", "n2");
     let _: Value = pollux("volume attach more --vm web").json();

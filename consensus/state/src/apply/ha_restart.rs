@@ -14,14 +14,14 @@
 //! exception: from then on the owner needs no lease, and it must commit `CommitToLease` again after the pair.
 //! `TakeOver` commits the secondary to one.
 
-use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
+use alloc::{format, vec::Vec};
 
 use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
     ClusterState,
     command::{ApplyOutcome, Refusal},
     failover_history::{FailoverKind, MeasuredHaRestartDelays, PendingFailover},
-    feature_level::MIGRATION_LEASES_SINCE,
+    feature_level::{DEFAULT_PROTECTION_SINCE, MIGRATION_LEASES_SINCE},
     frozen_reason_texts::LEFT_SET,
     id::{Generation, Incarnation, NodeId, Owner, ReplicaId, VmId},
     operation::OperationResult,
@@ -37,7 +37,11 @@ impl ClusterState {
     /// The reason why it could not.
     pub fn check_restartable(&self, spec: &VmSpec) -> Result<(), Refusal> {
         self.check_failover_possible("a restart on another node")?;
-        let unmirrored: Vec<String> = self.single_node_volumes(spec).map(|volume| volume.name.clone()).collect();
+        // A volume that was created while a host was away gets its second replica by itself.
+        let stays_single =
+            |volume: &&Volume| volume.missing_replica_count == 0 || self.level < DEFAULT_PROTECTION_SINCE;
+        let unmirrored: Vec<&str> =
+            self.single_node_volumes(spec).filter(stays_single).map(|volume| volume.name.as_str()).collect();
         if unmirrored.is_empty() {
             return Ok(());
         }
@@ -51,13 +55,7 @@ impl ClusterState {
 
     /// The volumes of such a VM that would be lost with a single node.
     pub fn single_node_volumes<'a>(&'a self, spec: &'a VmSpec) -> impl Iterator<Item = &'a Volume> {
-        self.volumes_of(spec).filter(|volume| {
-            if volume.replicas.values().any(|replica| self.is_shared_pool(replica.pool)) {
-                return false;
-            }
-            let nodes = volume.replicas.keys().filter_map(|id| self.node_of_replica(volume, *id));
-            nodes.collect::<BTreeSet<_>>().len() < 2
-        })
+        self.volumes_of(spec).filter(|volume| self.is_on_one_host(volume))
     }
 }
 

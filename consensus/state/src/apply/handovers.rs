@@ -10,6 +10,14 @@ use crate::{
     id::VmId,
 };
 
+impl crate::ClusterState {
+    /// The first of these tags that gives a user or a group access to an object.
+    #[must_use]
+    pub fn team_tag<'a>(&self, tags: &'a alloc::collections::BTreeSet<String>) -> Option<&'a String> {
+        granting_tags(self).find_map(|tag| tags.get(tag))
+    }
+}
+
 impl LogEntryApplier<'_> {
     /// The change, which also clears the object's site if it adds the tag of a team. A change that names a site comes
     /// from that site's files, or is meant as it is.

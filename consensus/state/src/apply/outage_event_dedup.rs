@@ -1,9 +1,14 @@
-//! Turns observations of failed hosts and lost quorums into events, once each.
+//! Turns observations of failed hosts, lost quorums and paused guests into events, once each.
 
-use alloc::format;
+use alloc::{format, vec::Vec};
 
 use super::{ApplyResult, EventSubject, LogEntryApplier};
-use crate::{command::ApplyOutcome, outage_event_dedup::NodeOrQuorumChange};
+use crate::{
+    command::{ApplyOutcome, Refusal},
+    feature_level::OUTAGE_EVENTS_SINCE,
+    id::VmId,
+    outage_event_dedup::NodeOrQuorumChange,
+};
 
 impl LogEntryApplier<'_> {
     /// Records that a node went down or came back, or that the quorum is restored. Several nodes may report the same
@@ -53,7 +58,37 @@ impl LogEntryApplier<'_> {
 
         if let Some(text) = text {
             self.record_event(EventSubject::node(node), text);
+            self.record_for_guests(what, &name);
         }
+        Ok(ApplyOutcome::Done)
+    }
+
+    /// Gives each VM of a host that went down or came back an event of its own, for its page and its charts.
+    fn record_for_guests(&mut self, what: NodeOrQuorumChange, host: &str) {
+        let (node, change) = match what {
+            _ if self.state.level < OUTAGE_EVENTS_SINCE => return,
+            NodeOrQuorumChange::Down(node) => (node, format!("is down or cut off with its host {host}")),
+            NodeOrQuorumChange::Up(node) => (node, format!("has its host {host} back")),
+            NodeOrQuorumChange::QuorumRestored { .. } => return,
+        };
+        let events: Vec<_> =
+            self.state.vms_owned_by(node).map(|vm| (vm.id, format!("VM {} {change}", vm.spec.name))).collect();
+        for (vm, text) in events {
+            self.record_event(EventSubject::vm(vm), text);
+        }
+    }
+
+    /// Records that a disk error has paused a guest for this `reason`, or that the pause is over.
+    pub(super) fn record_disk_pause(&mut self, id: VmId, reason: Option<&str>) -> ApplyResult {
+        let vm = self.vm(id)?;
+        if vm.phase.owner().is_none_or(|owner| owner.node != self.proposal.proposer) {
+            return Err(Refusal::wrong_phase(vm, "only its owner knows whether it is paused"));
+        }
+        let text = match reason {
+            Some(reason) => format!("VM {} is paused by a disk error: {reason}", vm.spec.name),
+            None => format!("the disks of VM {} work again", vm.spec.name),
+        };
+        self.record_event(EventSubject::vm(id), text);
         Ok(ApplyOutcome::Done)
     }
 }

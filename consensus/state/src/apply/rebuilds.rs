@@ -296,6 +296,10 @@ impl LogEntryApplier<'_> {
         } else {
             // Earlier findings stay, since only a clean comparison disproves them.
             volume.mismatched.extend(replicas);
+            // Its copy may come from the damaged replica, and would then give that a majority (rule 29).
+            if let Some(rebuild) = self.state.rebuild_of(id).filter(|_| self.state.level >= MAJORITY_REPAIR_SINCE) {
+                self.abort_rebuild(rebuild.op, Some("the replicas of the volume differ"))?;
+            }
         }
         Ok(ApplyOutcome::Done)
     }

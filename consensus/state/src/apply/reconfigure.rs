@@ -33,7 +33,7 @@ impl LogEntryApplier<'_> {
 
         // `now` is for the running guest. `next` has the whole change, on top of earlier ones that still wait.
         let mut now = vm.spec.with_change(change.immediate_part());
-        let next = vm.next_spec.as_deref().unwrap_or(&vm.spec).with_change(change.clone());
+        let next = vm.next_start_spec().with_change(change.clone());
         if change.nics.is_some() {
             take_over_guards(&mut now, &next);
         }

@@ -7,12 +7,13 @@ use super::{ApplyResult, EventSubject, LogEntryApplier, affinity::check_label};
 use crate::{
     command::{ApplyOutcome, Refusal},
     id::NodeId,
-    limits::{BRIDGE_MAX, BRIDGES_MAX, REBUILD_AFTER_MS},
+    limits::{BRIDGE_MAX, BRIDGES_MAX, MEMORY_OVERCOMMIT_PERCENT, REBUILD_AFTER_MS},
     node::{LINKS_MAX, Node, NodeLink},
     settings::RebuildPolicy,
     text_sanitizing::{duration, sanitize},
     validation::check_address,
     validation::check_name,
+    vm::Protection,
 };
 
 impl LogEntryApplier<'_> {
@@ -66,6 +67,36 @@ impl LogEntryApplier<'_> {
                 Some(name) => format!("new volumes now use the pools named {name} by default"),
                 None => "the cluster no longer has a default pool".into(),
             };
+            self.record_event(EventSubject::default(), text);
+        }
+        Ok(ApplyOutcome::Done)
+    }
+
+    pub(super) fn set_default_protection(&mut self, protection: Protection) -> ApplyResult {
+        let text = match protection {
+            Protection::None => "new VMs now have no protection by default",
+            Protection::Restart => "new VMs now have restart protection by default",
+            Protection::Lockstep => {
+                let why = "lockstep slows a guest down, so it is chosen for each VM; give `restart` or `none`";
+                return Err(Refusal::invalid("default-protection", why));
+            }
+        };
+        if self.state.settings.default_protection() != protection {
+            self.state.settings.default_protection = Some(protection);
+            self.record_event(EventSubject::default(), text);
+        }
+        Ok(ApplyOutcome::Done)
+    }
+
+    pub(super) fn set_memory_overcommit(&mut self, percent: u32) -> ApplyResult {
+        if !MEMORY_OVERCOMMIT_PERCENT.contains(&percent) {
+            let max = MEMORY_OVERCOMMIT_PERCENT.end();
+            let why = format!("{percent} % of a host's memory; give 100 to {max} %, a ratio of 1 to {}", max / 100);
+            return Err(Refusal::invalid("memory-overcommit", why));
+        }
+        if self.state.settings.memory_overcommit_percent() != percent {
+            self.state.settings.memory_overcommit_percent = Some(percent);
+            let text = format!("the VMs of a host may now have {percent} % of its memory");
             self.record_event(EventSubject::default(), text);
         }
         Ok(ApplyOutcome::Done)

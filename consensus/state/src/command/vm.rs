@@ -8,8 +8,8 @@ use strum::VariantNames;
 use crate::{
     failover_history::{MeasuredHaRestartDelays, OutageBreakdown},
     feature_level::{
-        FAILOVERS_SINCE, GUARDS_SINCE, IMPORTS_SINCE, LARGE_GUESTS_SINCE, SCREENS_SINCE, SHUTDOWN_SINCE,
-        SUCCESSORS_SINCE, VLANS_SINCE, WATCHDOGS_SINCE, spec_change_level,
+        FAILOVERS_SINCE, GUARDS_SINCE, IMPORTS_SINCE, LARGE_GUESTS_SINCE, OUTAGE_EVENTS_SINCE, SCREENS_SINCE,
+        SHUTDOWN_SINCE, SUCCESSORS_SINCE, VLANS_SINCE, WATCHDOGS_SINCE, spec_change_level,
     },
     id::{Generation, Incarnation, MacAddr, NodeId, OpId, VmId},
     nic_guard::NicGuardChange,
@@ -307,6 +307,12 @@ pub enum VmCommand {
         #[serde(rename = "parts")]
         breakdown: OutageBreakdown,
     },
+    /// The owner reports that a disk error has paused the guest, or that this is over. Informational only.
+    ReportDiskPause {
+        vm: VmId,
+        /// The error; `None`: the disks work again.
+        reason: Option<String>,
+    },
 }
 
 impl VmCommand {
@@ -343,6 +349,7 @@ impl VmCommand {
             | Self::ChangeVm { .. }
             | Self::ChangeNicGuard { .. }
             | Self::Reboot { .. }
+            | Self::ReportDiskPause { .. }
             | Self::EndOutage { .. } => None,
         }
     }
@@ -366,6 +373,7 @@ impl VmCommand {
             }
             Self::ReportHang { .. } => WATCHDOGS_SINCE,
             Self::EndOutage { .. } => FAILOVERS_SINCE,
+            Self::ReportDiskPause { .. } => OUTAGE_EVENTS_SINCE,
             // Level 4 brought reboots and hotplug, level 3 restart protection and affinity rules, and level 2 lockstep.
             Self::Reboot { .. } | Self::Plug { .. } | Self::Unplug { .. } => 4,
             Self::SetProtection { protection: Protection::Restart, .. }

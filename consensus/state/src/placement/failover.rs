@@ -49,8 +49,8 @@ pub enum ObstacleKind {
     Volume(VolumeId),
     /// Its secondary is lost, too.
     SecondaryLost,
-    /// No node can take it. The one that comes closest has this blocker; `None`: there is no other node.
-    Placement(Option<PlacementBlockerKind>),
+    /// No node can take it. This one comes closest, and has this blocker; `None`: there is no other node.
+    Placement(Option<(NodeId, PlacementBlockerKind)>),
     /// Its owner has not committed to a lease, so nobody may start it elsewhere (safety rule 6).
     NoLease,
     /// No quorum is left to decide the failover (safety rule 21).
@@ -123,12 +123,12 @@ impl VmScheduler<'_> {
         }
 
         // The guest boots with the settings that waited for its next start.
-        let guest = VmToPlace { spec: vm.next_spec.as_deref().unwrap_or(&vm.spec), ..vm.into() };
+        let guest = VmToPlace { spec: vm.next_start_spec(), ..vm.into() };
         let except = Some(vm.location());
         let Some(to) = self.best_node(guest, except) else {
             let nearest = self.nearest_blocker(guest, except);
-            let kind = ObstacleKind::Placement(nearest.as_ref().map(|blocker| blocker.kind));
-            return Err(Obstacle::new(kind, explain(nearest)));
+            let kind = ObstacleKind::Placement(nearest.as_ref().map(|(node, blocker)| (*node, blocker.kind)));
+            return Err(Obstacle::new(kind, explain(nearest.map(|(_, blocker)| blocker))));
         };
         self.assign(vm, to);
         Ok(to)
@@ -150,7 +150,9 @@ impl VmScheduler<'_> {
         }
 
         match self.facts.first_unmet(node, vm.spec.network_requirements()) {
-            Some(message) => Err(Obstacle::new(ObstacleKind::Placement(Some(PlacementBlockerKind::Host)), message)),
+            Some(message) => {
+                Err(Obstacle::new(ObstacleKind::Placement(Some((secondary, PlacementBlockerKind::Host))), message))
+            }
             None => Ok(()),
         }
     }

@@ -5,7 +5,7 @@
 
 use alloc::{collections::BTreeMap, vec::Vec};
 
-use super::{needed_mib, occupied_nodes, secondary_candidates, uses_resources};
+use super::{capacity_mib, largest_spec, needed_mib, occupied_nodes, secondary_candidates, uses_resources};
 use crate::{
     ClusterState, Refusal,
     feature_level::MEMORY_BUDGETS_SINCE,
@@ -37,7 +37,15 @@ pub struct MemoryBudget {
 #[derive(Debug, Clone, Copy, Default)]
 struct VmMemory {
     guests_mib: u64,
+    /// The memory that those guests gain at their next start.
+    pending_mib: u64,
     pairs_mib: u64,
+}
+
+impl VmMemory {
+    fn total_mib(self) -> u64 {
+        self.guests_mib + self.pending_mib + self.pairs_mib
+    }
 }
 
 impl MemoryBudget {
@@ -92,6 +100,25 @@ impl ClusterState {
         MemoryBudget::new(node, self.vm_memory_on(node.id))
     }
 
+    /// The memory that the VMs of `node` may have together, in MiB.
+    pub(super) fn allocatable_mib(&self, node: &Node) -> u64 {
+        capacity_mib(node).saturating_mul(self.settings.memory_overcommit_percent().into()) / 100
+    }
+
+    /// Checks that the hosts of `vm` have the memory that it takes beyond what it took `before`.
+    pub(crate) fn check_memory_added(&self, before: &Self, vm: &Vm) -> Result<(), Refusal> {
+        for node in occupied_nodes(vm, self.destination_of(vm)).filter_map(|node| self.nodes.get(&node)) {
+            let allocated_mib = before.vm_memory_on(node.id).total_mib();
+            let needed_mib = self.vm_memory_on(node.id).total_mib().saturating_sub(allocated_mib);
+            let free_mib = self.allocatable_mib(node).saturating_sub(allocated_mib);
+            if needed_mib > free_mib {
+                let vm = vm.spec.name.clone();
+                return Err(Refusal::InsufficientMemory { node: node.name.clone(), vm, needed_mib, free_mib });
+            }
+        }
+        Ok(())
+    }
+
     /// Checks that the share of a pair of `vm` is reserved on `node`, or fits there.
     ///
     /// # Errors
@@ -130,7 +157,7 @@ impl ClusterState {
     pub(crate) fn check_pair_growth(&self, vm: &Vm, spec: &VmSpec) -> Result<(), Refusal> {
         let pairs_mib = pair_share_mib(spec).saturating_sub(pair_share_mib(&vm.spec));
         for node in reserving_nodes(vm, self.destination_of(vm)) {
-            self.check_fits(vm, node, VmMemory { guests_mib: 0, pairs_mib })?;
+            self.check_fits(vm, node, VmMemory { pairs_mib, ..VmMemory::default() })?;
         }
         Ok(())
     }
@@ -181,6 +208,7 @@ impl ClusterState {
         let present = memory_of(vm, self.destination_of(vm), node);
         VmMemory {
             guests_mib: needed_mib(&vm.spec) - present.guests_mib,
+            pending_mib: 0,
             pairs_mib: pair_share_mib(&vm.spec) - present.pairs_mib,
         }
     }
@@ -198,6 +226,7 @@ impl ClusterState {
             let destination = active_destination(vm).or(queued.get(&vm.id).copied());
             let memory = memory_of(vm, destination, node);
             sum.guests_mib += memory.guests_mib;
+            sum.pending_mib += memory.pending_mib;
             sum.pairs_mib += memory.pairs_mib;
         }
         sum
@@ -224,6 +253,7 @@ fn memory_of(vm: &Vm, destination: Option<NodeId>, node: NodeId) -> VmMemory {
     let has_share = reserving_nodes(vm, destination).any(|other| other == node);
     VmMemory {
         guests_mib: if has_guest { needed_mib(&vm.spec) } else { 0 },
+        pending_mib: if has_guest { largest_spec(vm).memory_mib - vm.spec.memory_mib } else { 0 },
         pairs_mib: if has_share { pair_share_mib(&vm.spec) } else { 0 },
     }
 }

@@ -328,6 +328,9 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         ),
         Command::DecideGuards { mode: GuardMode::Off },
         reserve(Some(20), "192.0.2.1"),
+        Command::SetDefaultProtection { protection: Protection::None },
+        Command::SetMemoryOvercommit { percent: 150 },
+        VmCommand::ReportDiskPause { vm: WEB, reason: Some("no space left".into()) }.into(),
     ];
     let number = |(at, command): (usize, Command)| Proposal {
         user: None,

@@ -203,3 +203,24 @@ fn without_memory_budgets_pairs_exceed_them() {
         assert_eq!(violation.rule, "no entry reserves more than a node's memory budget");
     }
 }
+
+#[test]
+fn vms_of_a_host_get_no_more_memory_than_it_has() {
+    let mut cluster = upgraded(ClusterStateFixture::three_nodes());
+    set_host_memory(&mut cluster, N1, BASE + 2 * (512 + 128));
+    cluster.run_vm(spec("web"), N1);
+    cluster.run_vm(spec("db"), N1);
+
+    let third = create("mail", N1, DesiredVmState::Running);
+    cluster.refuse_with(N1, third.clone(), "n1 has 0 MiB of unallocated memory, and VM mail needs 640 MiB");
+    let proposal = cluster.proposal(N1, third.clone());
+    let unchecked = cluster.state.clone().apply_with(&ApplySafetyChecks::without_memory_admission(), 9_999, &proposal);
+    assert!(unchecked.outcome.into_result().is_ok(), "the control");
+
+    cluster.accept(N1, Command::SetMemoryOvercommit { percent: 150 });
+    cluster.accept(N1, third);
+    // A host that is overcommitted keeps its VMs, and they can still be changed.
+    cluster.accept(N1, Command::SetMemoryOvercommit { percent: 100 });
+    let smaller = crate::vm::VmSpecChange { memory_mib: Some(256), ..Default::default() };
+    cluster.accept(N1, VmCommand::ChangeVm { vm: WEB, change: smaller });
+}

@@ -278,6 +278,8 @@ impl StateMachineProptestDriver {
                 let generation = known.map(|volume| volume.generation).unwrap_or_default();
                 VolumeCommand::ReportMismatch { volume, generation, version, replicas }.into()
             }
+            6 if action.one_in(5) => Command::SetMemoryOvercommit { percent: if action.one_in(3) { 100 } else { 150 } },
+            6 if action.one_in(7) => Command::SetDefaultProtection { protection: Protection::None },
             6 if action.one_in(2) => Command::SetDefaultPool { name: action.one_in(3).then(|| "fast".into()) },
             6 => {
                 let rebuild = Some(RebuildPolicy::After(u64::from(action.variant) * 1_000));
@@ -634,6 +636,9 @@ impl StateMachineProptestDriver {
                 }
             };
             return (by(node), command);
+        }
+        if action.one_in(61) {
+            return (by(owner), VmCommand::ReportDiskPause { vm: id, reason: Some(reason()) }.into());
         }
         if self.state.failovers.outages.contains_key(&id) && action.variant % 4 == 3 {
             return (by(owner), VmCommand::EndOutage { vm: id, breakdown: outage_parts() }.into());

@@ -39,7 +39,7 @@ fn restart_needs_a_host_that_meets_every_requirement() {
         lack(&mut given, N2, requirement);
         assert_eq!(Rehearsal::play(&state, &given).nodes[&N1].new_host(WEB), Some(N3), "{requirement:?}");
         lack(&mut given, N3, requirement);
-        assert_eq!(obstacles(&state, &given), [(N1, ObstacleKind::Placement(Some(PlacementBlockerKind::Host)))]);
+        assert_eq!(obstacles(&state, &given), [(N1, ObstacleKind::Placement(Some((N2, PlacementBlockerKind::Host))))]);
     }
 }
 
@@ -85,5 +85,8 @@ fn takeover_needs_the_network_on_the_secondary_but_no_files() {
     others.iter().for_each(|requirement| lack(&mut given, N2, requirement));
     assert_eq!(obstacles(&cluster.state, &given), []);
     lack(&mut given, N2, &networks[0]);
-    assert_eq!(obstacles(&cluster.state, &given), [(N1, ObstacleKind::Placement(Some(PlacementBlockerKind::Host)))]);
+    assert_eq!(
+        obstacles(&cluster.state, &given),
+        [(N1, ObstacleKind::Placement(Some((N2, PlacementBlockerKind::Host))))]
+    );
 }

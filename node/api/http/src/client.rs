@@ -59,6 +59,8 @@ pub struct ApiClient {
     remote: Option<Arc<RemoteCluster>>,
     /// Allows stale reads.
     stale: bool,
+    /// Allows changes that leave a protected VM unable to survive the loss of a host.
+    allows_unprotected: bool,
     age: Arc<Mutex<Option<ResponseStaleness>>>,
     /// Returns the advice when no daemon responds.
     advice: fn() -> String,
@@ -155,7 +157,14 @@ impl ApiClient {
     #[must_use]
     pub fn new(socket: impl Into<PathBuf>) -> Self {
         let advice = || START_ADVICE.to_owned();
-        Self { socket: socket.into(), remote: None, stale: false, age: Arc::default(), advice }
+        Self {
+            socket: socket.into(),
+            remote: None,
+            stale: false,
+            allows_unprotected: false,
+            age: Arc::default(),
+            advice,
+        }
     }
 
     /// Connects to a remote cluster instead.
@@ -181,6 +190,12 @@ impl ApiClient {
     pub fn stale(self) -> Self {
         // Do not share the age with the client that this was cloned from.
         Self { stale: true, age: Arc::default(), ..self }
+    }
+
+    /// Says whether its changes may leave a protected VM unable to survive the loss of a host.
+    #[must_use]
+    pub fn allow_unprotected(self, allows_unprotected: bool) -> Self {
+        Self { allows_unprotected, ..self }
     }
 
     /// Upper bound on the age of a [stale](Self::stale) client's last read.
@@ -428,6 +443,9 @@ impl ApiClient {
         let mut request = self.request(method, &path);
         if !body.is_empty() {
             request = request.header(header::CONTENT_TYPE, "application/json");
+        }
+        if self.allows_unprotected {
+            request = request.header(pollux_api::ALLOW_UNPROTECTED_HEADER, "true");
         }
         if let Some(tag) = tag {
             request = request.header(header::IF_NONE_MATCH, tag);

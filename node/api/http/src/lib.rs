@@ -27,6 +27,7 @@ mod endpoint_table;
 pub mod https;
 mod limited_users;
 mod openapi;
+pub mod protection_override;
 pub mod remote_cluster;
 mod request_threads;
 mod routes;

@@ -86,7 +86,7 @@ pub(crate) fn document<'a>(routes: impl Iterator<Item = &'a ApiRoute>) -> Value 
         "info": {
             "title": "Pollux",
             "version": env!("CARGO_PKG_VERSION"),
-            "description": "Served by each node on its socket, /run/pollux/api.sock, and to users with a key on port 7443; `x-pollux-role` has the role that each call needs there. Within /v1 fields are only added; clients ignore those they do not know.",
+            "description": "Served by each node on its socket, /run/pollux/api.sock, and to users with a key on port 7443; `x-pollux-role` has the role that each call needs there. A change that fails with the code `protection_at_risk` is made if the request has the header `pollux-allow-unprotected: true`. Within /v1 fields are only added; clients ignore those they do not know.",
             "license": { "name": "Apache-2.0" },
         },
         "servers": [{ "url": "/", "description": "The node that serves this document" }],

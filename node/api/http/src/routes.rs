@@ -162,7 +162,8 @@ fn all() -> impl Iterator<Item = &'static ApiRoute> {
 
 /// All of the API.
 pub(crate) fn router(backend: Arc<dyn ApiBackend>, stop: CancellationToken, spawner: RequestSpawner) -> Router {
-    api_router().with_state(ApiServerContext { backend, stop, spawner, consoles: SharedLimit::default() })
+    let router = api_router().layer(axum::middleware::from_fn(crate::protection_override::read_header));
+    router.with_state(ApiServerContext { backend, stop, spawner, consoles: SharedLimit::default() })
 }
 
 /// The minimum role for a route. Unlisted routes require an admin.

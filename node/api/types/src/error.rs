@@ -102,6 +102,8 @@ error_codes! {
         MigrationBlocked: "A VM cannot migrate; a dry run lists the blockers.",
         HostIncompatible: "The host lacks something that the request needs.",
         VmUnprotected: "The VM has no secondary that could take over.",
+        ProtectionAtRisk: "A protected VM could not survive the loss of a host any more; a header overrides this.",
+        InsufficientMemory: "The VMs of a host would have more memory than the host.",
         HotplugFailed: "A device could not be added to or removed from the running VM.",
         StorageFailed: "A pool, replica or snapshot could not be created or accessed.",
         DataLossRisk: "The request would discard data without the required confirmation.",

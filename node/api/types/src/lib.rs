@@ -189,5 +189,7 @@ pub const CONSOLES_MAX: usize = 64;
 pub const AGE_HEADER: &str = "pollux-age-ms";
 /// The answering node has had no contact with a leader since its daemon started.
 pub const AGE_UNKNOWN: &str = "unknown";
+/// Request header with the value `true`: make the change although a protected VM then cannot survive a host's loss.
+pub const ALLOW_UNPROTECTED_HEADER: &str = "pollux-allow-unprotected";
 /// Header with the position of the next byte in a VM's log.
 pub const LOG_NEXT_HEADER: &str = "pollux-log-next";

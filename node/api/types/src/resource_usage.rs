@@ -28,9 +28,12 @@ pub struct ResourceUsageSample {
     /// The part of `wait_us` that replicas on other hosts took. Each request counts for the replica that answered last.
     #[serde(default)]
     pub replica_wait_us: u64,
-    /// The part of `wait_us` on the link to those replicas. The rest is the local disk's.
+    /// The part of `wait_us` on the link to those replicas.
     #[serde(default)]
     pub link_wait_us: u64,
+    /// The part of `wait_us` in which requests waited for the VM's disk limits. The rest is the local disk's.
+    #[serde(default)]
+    pub limit_wait_us: u64,
     /// Network receive rate.
     pub received_bytes_per_s: u64,
     /// Network transmit rate.
@@ -41,7 +44,8 @@ impl ResourceUsageSample {
     /// The part of the disk latency that the replica on the guest's own host took, in microseconds.
     #[must_use]
     pub fn local_wait_us(&self) -> u64 {
-        self.wait_us.unwrap_or(0).saturating_sub(self.replica_wait_us).saturating_sub(self.link_wait_us)
+        let others = [self.replica_wait_us, self.link_wait_us, self.limit_wait_us];
+        others.into_iter().fold(self.wait_us.unwrap_or(0), u64::saturating_sub)
     }
 }
 

@@ -20,6 +20,12 @@ pub struct SetClusterSettings {
     /// The name of the pools that new volumes use unless a request names others; empty: any pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_pool: Option<String>,
+    /// The protection of new VMs unless a request names one: `restart` or `none`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub default_protection: Option<crate::Protection>,
+    /// The memory that the VMs of a host may have together, in percent of the host's: 100 to 10,000.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_overcommit_percent: Option<u32>,
 }
 
 /// The cluster's settings.
@@ -34,6 +40,12 @@ pub struct ClusterSettingsView {
     /// The name of the pools that new volumes use by default; `null`: any pool.
     #[serde(default)]
     pub default_pool: Option<String>,
+    /// The protection of new VMs by default, if the cluster can provide it.
+    #[serde(default)]
+    pub default_protection: crate::Protection,
+    /// The memory that the VMs of a host may have together, in percent of the host's; `null`: the daemon sets no limit.
+    #[serde(default)]
+    pub memory_overcommit_percent: Option<u32>,
     /// Whether healing is paused.
     pub healing: HealingView,
     /// Names of the notification channels.

@@ -40,6 +40,9 @@ pub struct SnapshotView {
     pub volumes: Vec<SnapshotMemberVolume>,
     /// False if it was never completed: delete it.
     pub usable: bool,
+    /// Says if it has only one copy, or none that can be reached. Its wording may change.
+    #[serde(default)]
+    pub trouble: Option<String>,
     /// True if the guest agent flushed and froze all file systems; false: the guest was only paused, and its disks are
     /// crash-consistent. Only returned when the snapshot is taken.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -98,6 +98,8 @@ pub enum WaitCause {
     Replica,
     /// The link to that host.
     Link,
+    /// Its own limit on disk requests or bandwidth.
+    Limit,
     /// A value of a newer daemon.
     #[serde(other)]
     Unknown,
@@ -112,6 +114,7 @@ impl Bottleneck {
             WaitCause::LocalDisk => "its host's own disk",
             WaitCause::Replica => "a replica on another host",
             WaitCause::Link => "the link to a replica",
+            WaitCause::Limit => "its own disk limit",
             WaitCause::Unknown => "something else",
         };
         let per_request = request_us.map(|us| format!(", {}.{:02} ms per request", us / 1_000, us % 1_000 / 10));

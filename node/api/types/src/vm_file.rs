@@ -232,7 +232,7 @@ impl From<CreateVm> for VmSpecFile {
             priority: unless_default(vm.priority),
             autostart: Some(vm.autostart),
             start: if vm.start { None } else { Some(false) },
-            protect: unless_default(vm.protection),
+            protect: vm.protection,
             node: vm.node,
             sata_disks: if vm.buses.is_empty() { unless_default(vm.sata_disks) } else { None },
             buses: vm.buses,

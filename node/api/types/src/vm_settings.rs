@@ -168,7 +168,7 @@ pub struct VmSettings {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub autostart: Option<bool>,
     /// Protection against the loss of its host. Changing it resets the lockstep limits to their defaults.
-    #[schemars(extend("x-applies" = IMMEDIATELY, "x-default" = "`none`"))]
+    #[schemars(extend("x-applies" = IMMEDIATELY, "x-default" = "`restart`, if the cluster can provide it"))]
     #[schemars(extend("x-file-key" = "protect"))]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub protection: Option<Protection>,
@@ -444,9 +444,9 @@ pub struct CreateVm {
     /// Start it now.
     #[serde(default = "yes")]
     pub start: bool,
-    /// Protection against the loss of its host.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub protection: Protection,
+    /// Protection against the loss of its host; by default `restart`, if the cluster can provide it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub protection: Option<Protection>,
     /// Node that runs it; by default the responding node, or the best other one if it does not fit there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
@@ -509,7 +509,7 @@ impl From<PartialVm> for CreateVm {
             watchdog: settings.watchdog.unwrap_or_default(),
             priority: settings.priority.unwrap_or_default(),
             autostart: settings.autostart.unwrap_or(true),
-            protection: settings.protection.unwrap_or_default(),
+            protection: settings.protection,
             placement: settings.placement.unwrap_or_default(),
             limits: settings.limits,
             tags: settings.tags.unwrap_or_default(),
@@ -554,7 +554,7 @@ impl From<CreateVm> for PartialVm {
             watchdog: Some(vm.watchdog),
             priority: Some(vm.priority),
             autostart: Some(vm.autostart),
-            protection: Some(vm.protection),
+            protection: vm.protection,
             placement: Some(vm.placement),
             limits: vm.limits,
             tags: Some(vm.tags),
@@ -659,7 +659,7 @@ impl CreateVm {
             watchdog: changed(&self.watchdog, &new.watchdog),
             priority: changed(&self.priority, &new.priority),
             autostart: changed(&self.autostart, &new.autostart),
-            protection: changed(&self.protection, &new.protection),
+            protection: changed(&self.protection, &new.protection).flatten(),
             placement: changed(&self.placement, &new.placement),
             limits: self.limits.changes_to(new.limits),
             sata_disks: changes_buses.then_some(new.sata_disks),
@@ -702,6 +702,7 @@ impl CreateVm {
             hotplug: self.hotplug.or(current.hotplug),
             rng: self.rng.or(current.rng),
             vmgenid: self.vmgenid.or(current.vmgenid),
+            protection: self.protection.or(current.protection),
             // An ISO is inserted for a while, and a VM does not change its site.
             discs: current.discs.clone(),
             volumes: current.volumes.clone(),
@@ -719,7 +720,6 @@ impl CreateVm {
             watchdog: self.watchdog,
             priority: self.priority,
             autostart: self.autostart,
-            protection: self.protection,
             placement: self.placement,
             limits: self.limits,
             sata_disks: self.sata_disks,

@@ -2,6 +2,15 @@
 
 use serde::{Deserialize, Serialize};
 
+impl VolumeView {
+    /// True if all its replicas are on one host. A shared pool has its own redundancy.
+    #[must_use]
+    pub fn has_one_copy(&self) -> bool {
+        let Some(first) = self.replicas.first() else { return false };
+        !first.node.is_empty() && self.replicas.iter().all(|replica| replica.node == first.node)
+    }
+}
+
 /// Health of a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "lowercase")]

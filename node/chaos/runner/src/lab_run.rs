@@ -9,7 +9,7 @@ use pollux_lab::NODES_MAX;
 use crate::{
     cancellation_flag::ChaosRunCancellationFlag,
     cluster_status::inventory::ClusterInventory,
-    inject::recovery_wait,
+    inject::{careless_operator, recovery_wait},
     judge::{
         record::{ChaosRunRecord, FaultRoundRecord, OutageLimits, WatchedVmRecord},
         recorder::ChaosRunRecorder,
@@ -85,7 +85,10 @@ pub fn run(
     interrupt: &ChaosRunCancellationFlag,
 ) -> FinishedChaosRun {
     let (nodes, vms) = nodes_and_vms(&plan.config);
+    let command = if plan.config.careless { "pollux chaos run --lab --careless" } else { "deploy/chaos" };
     let record = ChaosRunRecord {
+        // A scenario file replaces this.
+        repeat: vec![format!("{command} --seed {}", plan.seed)],
         place: format!("a lab of {} nodes on one machine ({})", plan.config.nodes, pollux_lab::host_summary()),
         seed: plan.seed,
         limits: plan.limits,
@@ -155,6 +158,21 @@ impl LabChaosRun<'_> {
         self.stats.labs += 1;
 
         while !self.is_over() {
+            let journal_start = testbed.journal.len();
+            if let FaultSchedule::Careless { random, .. } = &mut self.schedule {
+                match careless_operator::misbehave(&testbed, random) {
+                    Ok(Some(healthy)) => inventory = healthy,
+                    Err(error) if !self.interrupt.is_set() => {
+                        let violations = self.add_violations(vec![format!("{error:#}")]);
+                        self.preserve_lab("advice", &violations, journal_start, testbed);
+                        return Ok(());
+                    }
+                    Ok(None) | Err(_) => break,
+                }
+                // The operator's migrations and hotplugs are no effects of the fault.
+                testbed.monitors.iter().for_each(GuestProbeSet::reset_blackout);
+            }
+
             let round = match self.schedule.next(&inventory) {
                 NextFaultRound::Play(round) => round,
                 NextFaultRound::Missed(missed) => {
@@ -165,7 +183,6 @@ impl LabChaosRun<'_> {
             };
             self.log.save(&self.plan.out, self.schedule.script());
 
-            let journal_start = testbed.journal.len();
             let (violations, after) = self.play_round(&mut testbed, &round, &inventory, journal_start);
             if is_damaged(&violations, after.is_some()) {
                 self.preserve_lab(&format!("round-{}", round.number), &violations, journal_start, testbed);

@@ -151,6 +151,7 @@ fn plan(cli: &ChaosSoakCliArgs) -> Result<LabChaosRunPlan> {
             nodes,
             pools_dir: cli.at.clone(),
             busy: !cli.self_healing,
+            careless: false,
             vms,
             hardware,
             snapshots: cli.shared.is_none(),

@@ -47,6 +47,10 @@ pub struct ChaosRunOptions {
     /// hosts to the random faults; needs --lab.
     #[arg(long, requires = "lab")]
     pub self_healing: bool,
+    /// Test that "healthy" is true: a careless operator changes a lab of four nodes, and follows the advice of the
+    /// status until it is healthy; then a host is killed. Needs --lab.
+    #[arg(long, requires = "lab", conflicts_with_all = ["scenario", "self_healing"])]
+    pub careless: bool,
     /// Comma-separated `ssh` hosts of the cluster's nodes. Without this option: the local node, which is then excluded
     /// from faults.
     #[arg(long, value_name = "HOST", value_delimiter = ',', value_parser = host)]
@@ -144,6 +148,10 @@ impl ChaosRunOptions {
         let out = self.out_for(seed);
         let plan =
             LabChaosRunPlan { config, time, seed, limits: file.within, out, stop: self.fail_fast, verbose: false };
+        if self.careless {
+            let random = Box::new(rand::SeedableRng::seed_from_u64(seed));
+            return Ok((plan, FaultSchedule::Careless { random, rounds: 0 }));
+        }
         let script = ScenarioPlayback::new(file, seed, &nodes, &vms);
         // Snapshots need the same file systems as pools that break.
         let script = if plan.config.self_healing { script.in_site_lab(plan.config.snapshots) } else { script.in_lab() };
@@ -155,14 +163,16 @@ impl ChaosRunOptions {
         let mut commands = file.faults.iter().filter_map(|entry| entry.command.as_deref());
         let needs_snapshots = commands.any(|command| kind_of(command) == Ok(ChaosOperatorJobKind::Snapshot));
         // A random run checks all that this machine allows; a scenario gets what it asks for.
-        let snapshots = needs_snapshots || (self.scenario.is_none() && pool_directories::can_mount_xfs());
+        let snapshots =
+            needs_snapshots || (self.scenario.is_none() && !self.careless && pool_directories::can_mount_xfs());
         let self_healing = self.self_healing || file.faults.iter().any(|entry| entry.site.is_some());
         // Only pools with file systems of their own can break, and `snapshots` provides those.
         let breaks_pools = file.faults.iter().any(|entry| matches!(entry.site, Some(SiteFault::PoolBroken(_))));
         TestbedConfig {
             program,
             guest,
-            nodes: if self_healing { SITE_NODES } else { NODES },
+            nodes: if self_healing { SITE_NODES } else { NODES + u8::from(self.careless) },
+            careless: self.careless,
             self_healing,
             backups: false,
             shared_storage: None,

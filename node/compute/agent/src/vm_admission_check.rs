@@ -63,7 +63,10 @@ impl QemuGuestLauncher {
             HostRequirement::MemoryHotAdd => self.hot_add_blocker().await,
             HostRequirement::Network { bridge, mtu, vlan, trunk } => {
                 let nic = Nic { vlan: *vlan, trunk: trunk.clone(), ..Nic::new(MacAddr([0; 6]), bridge.clone(), *mtu) };
-                return rtnl_lock_offload::run(move || network_blockers(&[nic])).await;
+                let mut blockers = rtnl_lock_offload::run(move || network_blockers(&[nic])).await;
+                // A guest would start behind such a firewall, but nobody could reach it.
+                blockers.extend(check_firewall(bridge).await.map(|why| Blocker::new(NETWORK, why.to_string())));
+                return blockers;
             }
             HostRequirement::Machine { machine, cpu } => match self.qemu_blockers(machine, cpu).await {
                 Ok(missing) => return missing,
@@ -179,7 +182,7 @@ fn network_blockers(nics: &[Nic]) -> Vec<Blocker> {
     blockers
 }
 
-/// A blocker if the NIC's bridge is missing or full, or cannot carry frames of the MTU that the guest is told to use.
+/// A blocker if the NIC's bridge is missing or full, or cannot carry frames of its MTU.
 /// The NIC takes one of the `free_ports`.
 fn bridge_blocker(nic: &Nic, free_ports: &mut BTreeMap<String, usize>) -> Option<Blocker> {
     let Some(free) = free_ports.get_mut(&nic.bridge) else {
@@ -191,9 +194,8 @@ fn bridge_blocker(nic: &Nic, free_ports: &mut BTreeMap<String, usize>) -> Option
     }
     *free -= 1;
 
-    let advertised = nic.advertised_mtu()?;
     match pollux_net::bridge_mtu(&nic.bridge) {
-        Ok(Some(carried)) if carried.mtu < advertised => Some(mtu_blocker(nic, &carried)),
+        Ok(Some(carried)) if carried.mtu < nic.mtu => Some(mtu_blocker(nic, &carried)),
         Ok(_) => None,
         Err(error) => {
             let text = format!("the ports of its bridge {} cannot be listed: {error}", nic.bridge);

@@ -46,6 +46,10 @@ pub(crate) fn refusal_error(refusal: &Refusal) -> ApiError {
             error(ErrorCode::QuotaExceeded).hint("see `pollux quota list`; an admin can raise it")
         }
         Refusal::MemoryBudgetExceeded { node, vm, .. } => error(ErrorCode::LimitExceeded).node(node).vm(vm),
+        Refusal::InsufficientMemory { node, vm, .. } => error(ErrorCode::InsufficientMemory).node(node).vm(vm).hint(
+            "nothing was changed; choose another node (`pollux node list`), stop another VM there, or allow \
+             overcommit: `pollux cluster set --memory-overcommit RATIO`",
+        ),
         Refusal::LimitReached { .. } => error(ErrorCode::LimitExceeded),
         Refusal::OperationEnded(_) => error(ErrorCode::OperationFinished),
         Refusal::NodeRemoved(node) => error(ErrorCode::InvalidNodeState).node(node),

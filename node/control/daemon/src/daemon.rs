@@ -100,7 +100,11 @@ impl Daemon {
             nics_without_vlans: Mutex::default(),
         });
         let consoles = ConsoleService { cluster: cluster.clone(), peers: peers.clone(), local: local.clone() };
-        let healing = Arc::new(HealingService { cluster: cluster.clone(), peers: peers.clone() });
+        let healing = Arc::new(HealingService {
+            cluster: cluster.clone(),
+            peers: peers.clone(),
+            checked_changes: Default::default(),
+        });
         let guests = Arc::new(LocalGuestService {
             cluster: cluster.clone(),
             peers: peers.clone(),

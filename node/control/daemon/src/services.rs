@@ -86,6 +86,8 @@ pub(crate) struct ConsoleService {
 pub(crate) struct HealingService {
     pub(crate) cluster: Arc<ClusterHandle>,
     pub(crate) peers: Arc<PeerClient>,
+    /// Held from the check of a user's change until its commit.
+    pub(crate) checked_changes: tokio::sync::Mutex<()>,
 }
 
 /// Serves the RPCs about the guests that run on this node.

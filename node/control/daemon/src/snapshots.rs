@@ -5,8 +5,8 @@ mod capture;
 use std::collections::{BTreeMap, BTreeSet};
 
 use pollux_api::{
-    ApiError, CloneSnapshot, ErrorCode, SnapshotCloneResultView, SnapshotMemberVolume, SnapshotRef, SnapshotView,
-    Subjects,
+    ApiError, CloneSnapshot, ErrorCode, SetVmAffinity, SnapshotCloneResultView, SnapshotMemberVolume, SnapshotRef,
+    SnapshotView, Subjects,
 };
 use pollux_http::Snapshots;
 use pollux_state::{
@@ -18,6 +18,7 @@ use pollux_state::{
     id::{NodeId, PoolId, ReplicaId, VmId, VolumeId},
     vm::{AttachedDisk, DesiredVmState, DiskRole, Nic, Vm, VmOwnershipPhase, VmSpec},
     volume::Volume,
+    volume_copies::Copies,
 };
 
 use crate::{
@@ -28,6 +29,7 @@ use crate::{
     services::SnapshotService,
     storage::{discard_volumes, find_volume, usage_on},
     vms::clone_identity::{self, CloneIdentity},
+    vms::{create_vm::default_protection, spec_conversions::protection_to_api},
 };
 
 pub(crate) use capture::{hold, release, take, wait_cloned, wait_settled};
@@ -128,7 +130,7 @@ impl Snapshots for SnapshotService {
         }
         let ids: Vec<VolumeId> = rollbacks.iter().map(|rollback| rollback.volume).collect();
         // One entry covers all volumes, so a VM never has disks from different moments.
-        self.cluster.propose(Command::RollBack { volumes: rollbacks }).await?;
+        self.vms.healing.propose_if_safe(Command::RollBack { volumes: rollbacks }).await?;
         self.wait_volumes_ready(&ids).await?;
 
         // Volumes that have left the VM since the snapshot were not rolled back, and the user is told so.
@@ -311,7 +313,10 @@ impl SnapshotService {
         let desired = DesiredVmState::Stopped { force: false };
         let is_home_down = self.cluster.down_nodes().await.contains(&original.home);
         let home = if is_home_down { self.cluster.identity.node() } else { original.home };
+        let name = spec.name.clone();
+        let protection = protection_to_api(default_protection(&self.cluster.applied(), &spec));
         self.cluster.propose(Command::CreateVm { spec, home, desired }).await?;
+        self.vms.apply_vm_policy(&name, SetVmAffinity::default(), protection).await?;
         Ok(omitted_keys)
     }
 
@@ -488,8 +493,14 @@ fn view(state: &ClusterState, name: &str, parts: &[&Volume]) -> SnapshotView {
         size_bytes: part.size,
         places: part.replicas.values().map(|replica| state.pool_location(replica.pool)).collect(),
     });
+    let trouble = match parts.iter().map(|part| state.copies(part)).min() {
+        Some(Copies::None) => Some("no copy can be reached"),
+        Some(Copies::One) => Some("one copy"),
+        Some(Copies::Redundant) | None => None,
+    };
     SnapshotView {
         name: name.to_owned(),
+        trouble: trouble.map(str::to_owned),
         vm: user.map(|vm| vm.spec.name.clone()),
         taken: parts.iter().map(|part| part.created_at).min().unwrap_or_default(),
         usable: parts.iter().all(|part| part.snapshot.as_ref().is_some_and(|snapshot| snapshot.is_finished)),

@@ -1,4 +1,4 @@
-//! Finds what a guest waited for most: a core, its local disk, a replica, or the link to one. Pure.
+//! Finds what a guest waited for most: a core, its local disk, a replica, the link to one, or its limits. Pure.
 
 use pollux_api::{Bottleneck, ResourceUsageSample, WaitCause};
 
@@ -30,6 +30,7 @@ fn largest_wait(sample: &ResourceUsageSample) -> Option<Bottleneck> {
         disk_wait(WaitCause::LocalDisk, sample.local_wait_us()),
         disk_wait(WaitCause::Replica, sample.replica_wait_us),
         disk_wait(WaitCause::Link, sample.link_wait_us),
+        disk_wait(WaitCause::Limit, sample.limit_wait_us),
     ];
     let (cause, percent, request_us) = waits.into_iter().max_by(|(_, one, _), (_, other, _)| one.total_cmp(other))?;
     if percent < NOTICEABLE_PERCENT {

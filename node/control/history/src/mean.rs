@@ -53,6 +53,9 @@ pub struct UsageMean {
     /// In the order of [`Self::of_sample`]. Latencies are kept as waiting time per second, so that their mean is one
     /// over requests, not over time.
     pub(crate) values: [f32; VALUES],
+    /// The wait for disk limits, kept like those latencies. Peers read `values` by position, so it has its own name.
+    #[serde(default)]
+    pub(crate) limit_wait: f32,
 }
 
 impl UsageMean {
@@ -78,7 +81,7 @@ impl UsageMean {
             sample.received_bytes_per_s as f32,
             sample.sent_bytes_per_s as f32,
         ];
-        Self { at: sample.at, seconds, values }
+        Self { at: sample.at, seconds, values, limit_wait: sample.limit_wait_us as f32 * requests }
     }
 
     /// As a sample whose interval ends at `end`.
@@ -98,6 +101,7 @@ impl UsageMean {
             wait_us: per_request(wait),
             replica_wait_us: per_request(replica_wait).unwrap_or(0),
             link_wait_us: per_request(link_wait).unwrap_or(0),
+            limit_wait_us: per_request(self.limit_wait.into()).unwrap_or(0),
             received_bytes_per_s: whole(received),
             sent_bytes_per_s: whole(sent),
         }
@@ -110,12 +114,13 @@ impl UsageMean {
         for (value, added) in self.values.iter_mut().zip(other.values) {
             *value += (added - *value) * weight;
         }
+        self.limit_wait += (other.limit_wait - self.limit_wait) * weight;
     }
 
     /// False for an empty slot of a file, and for a damaged one.
     pub(crate) fn is_valid(&self) -> bool {
         let is_quantity = |value: &f32| value.is_finite() && *value >= 0.0;
-        self.seconds.is_normal() && is_quantity(&self.seconds) && self.values.iter().all(is_quantity)
+        self.seconds.is_normal() && self.values.iter().chain([&self.seconds, &self.limit_wait]).all(is_quantity)
     }
 }
 
@@ -163,6 +168,7 @@ mod tests {
             wait_us: Some(800),
             replica_wait_us: 90,
             link_wait_us: 100,
+            limit_wait_us: 110,
             received_bytes_per_s: 11,
             sent_bytes_per_s: 12,
         };
@@ -181,7 +187,7 @@ mod tests {
 
     #[test]
     fn the_most_complete_copy_of_each_period_wins() {
-        let copy = |at, seconds| UsageMean { at, seconds, values: [0.0; VALUES] };
+        let copy = |at, seconds| UsageMean { at, seconds, values: [0.0; VALUES], limit_wait: 0.0 };
         let merged = merge_copies([copy(2, 20.0), copy(1, 60.0), copy(2, 60.0), copy(2, 40.0), copy(1, 60.0)]);
         assert_eq!(merged, [copy(1, 60.0), copy(2, 60.0)]);
     }

@@ -6,7 +6,8 @@
 //!   0  "PLXUSAGE"            0  start of the period, milliseconds since 1970
 //!   8  version: 1            8  seconds that were measured; 0: the slot is empty
 //!   9  zeros                12  the values of a UsageMean
-//!                           56  zeros
+//!                           56  its wait for disk limits
+//!                           60  zeros
 //! ```
 //! Numbers are little-endian. A slot lies within one sector, so a power cut leaves it old or new.
 
@@ -36,18 +37,30 @@ struct Slot {
     at: U64,
     seconds: F32,
     values: [F32; VALUES],
-    reserved: [u8; 8],
+    limit_wait: F32,
+    reserved: [u8; 4],
 }
 
 const _: () = assert!(size_of::<Slot>() == SLOT_BYTES);
 
 impl Slot {
     fn of(mean: &UsageMean) -> Self {
-        Self { at: mean.at.into(), seconds: mean.seconds.into(), values: mean.values.map(F32::new), reserved: [0; 8] }
+        Self {
+            at: mean.at.into(),
+            seconds: mean.seconds.into(),
+            values: mean.values.map(F32::new),
+            limit_wait: mean.limit_wait.into(),
+            reserved: [0; 4],
+        }
     }
 
     fn mean(&self) -> Option<UsageMean> {
-        let mean = UsageMean { at: self.at.get(), seconds: self.seconds.get(), values: self.values.map(F32::get) };
+        let mean = UsageMean {
+            at: self.at.get(),
+            seconds: self.seconds.get(),
+            values: self.values.map(F32::get),
+            limit_wait: self.limit_wait.get(),
+        };
         mean.is_valid().then_some(mean)
     }
 }
@@ -129,7 +142,7 @@ mod tests {
     const DAY_MS: u64 = 1_440 * MINUTE_MS;
 
     fn minute(at: u64, value: f32) -> UsageMean {
-        UsageMean { at, seconds: 60.0, values: [value; VALUES] }
+        UsageMean { at, seconds: 60.0, values: [value; VALUES], limit_wait: value }
     }
 
     #[test]

@@ -15,7 +15,7 @@ use pollux_state::{
     failover_history::MeasuredHaRestartDelays,
     id::{NodeId, VmId},
     limits::LEASE_MS,
-    placement::{VmScheduler, by_priority},
+    placement::{VmScheduler, VmToPlace, by_priority},
     vm::{DesiredVmState, Protection, Vm, VmOwnershipPhase, VmStopCause},
 };
 use tokio::{
@@ -212,7 +212,7 @@ fn choose<'a>(scheduler: &mut VmScheduler<'_>, vms: &[&'a Vm], tried: &FailedNod
     let mut chosen = Vec::new();
     for vm in vms.iter().copied() {
         let from = vm.location();
-        let mut candidates = scheduler.ranked(vm.into(), Some(from));
+        let mut candidates = scheduler.ranked(VmToPlace { spec: vm.next_start_spec(), ..vm.into() }, Some(from));
         // Nodes on which it has not failed yet come first.
         let failed = tried.get(&vm.id);
         candidates.sort_by_key(|node| failed.is_some_and(|failed| failed.contains(node)));
@@ -259,9 +259,9 @@ async fn first_fit(round: &HaRestartPollContext<'_>, vm: &Vm, candidates: Vec<No
     let HaRestartPollContext { daemon, state, .. } = round;
     let mut isolated = Vec::new();
     for to in candidates {
-        if let Some(why) = daemon.start_blocker(to, &vm.spec).await {
+        if let Some(why) = daemon.start_blocker(to, vm.next_start_spec()).await {
             tracing::info!(vm = vm.spec.name, node = state.name_of(to), why, "the node cannot start the VM");
-        } else if !daemon.cut_off_bridges(to, &vm.spec).await.is_empty() {
+        } else if !daemon.cut_off_bridges(to, vm.next_start_spec()).await.is_empty() {
             isolated.push(to);
             if isolated.len() == ISOLATED_MAX {
                 break;

@@ -42,7 +42,7 @@ pub(crate) enum ClusterSubcommand {
     Status(StatusArgs),
     /// Show the cluster's settings.
     Show,
-    /// Change the cluster's settings: automatic rebuilds, balancing and the default pool.
+    /// Change the cluster's settings: rebuilds, balancing, memory overcommit, and the defaults of new VMs.
     #[command(after_help = settings::EXAMPLES)]
     Set(settings::ClusterSetArgs),
     /// Copy the cluster's CA key to another node. Hosts can only join while a node with the key is up.

@@ -150,6 +150,9 @@ struct Cli {
     /// Show the node's last known state and its age, even without a quorum.
     #[arg(long, global = true, help_heading = GLOBAL_HEADING)]
     stale: bool,
+    /// Make a change although a protected VM then cannot survive the loss of a host.
+    #[arg(long, global = true, env = "POLLUX_ALLOW_UNPROTECTED", help_heading = GLOBAL_HEADING)]
+    allow_unprotected: bool,
     #[command(flatten)]
     remote: remote::RemoteClusterArgs,
     #[command(subcommand)]
@@ -319,7 +322,8 @@ async fn dispatch(cli: Cli, daemon: &'static dyn InProcessDaemonCommands) -> Res
     if cli.stale {
         stale_reads::check(&cli.noun)?;
     }
-    let mut client = ApiClient::new(&cli.socket).with_advice(no_daemon_hint::hint);
+    let mut client =
+        ApiClient::new(&cli.socket).with_advice(no_daemon_hint::hint).allow_unprotected(cli.allow_unprotected);
     if cli.remote.is_enabled() && cli.noun.needs_remote_client()? {
         client = client.with_remote(Box::pin(cli.remote.connect()).await?);
     }

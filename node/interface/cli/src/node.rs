@@ -209,7 +209,6 @@ async fn set(context: &CliContext, verb: NodeSetArgs) -> Result<(), CliError> {
         node = client.set_rack(name, &SetNodeRack { rack: verb.rack }).await?;
     }
     if sets_labels {
-        crate::vm::affinity::warn_of_labels(context, name, &verb.labels).await;
         node = client.label_node(name, &SetNodeLabelsRequest { labels: verb.labels }).await?;
     }
 

@@ -29,7 +29,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   pollux repo add vault s3://s3.example.org/backups --credentials s3.env \\
       --lock 30d > vault.txt
   pollux repo confirm vault --key vault.txt        # once it is in a safe place
-  pollux repo add vault /mnt/backup --key vault.txt --read-only   # new cluster
+  pollux repo add vault /mnt/backup --key vault.txt   # new cluster; read-only
 
 A repository is encrypted, and has restic's format. Without its recovery key, no backup outlives the cluster.";
 
@@ -39,7 +39,7 @@ const KEY_LABEL: &str = "Recovery key:";
 /// Repository commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum RepoSubcommand {
-    /// Create a repository and print its recovery sheet, or add an existing one with --key.
+    /// Create a repository and print its recovery sheet, or add an existing one, read-only, with --key.
     #[command(after_help = EXAMPLES)]
     Add {
         /// Name of the repository: 1 to 40 characters of `a-z 0-9 -`, starting with a letter.
@@ -303,7 +303,7 @@ fn sheet(RecoverySheetView { repository, location, key }: &RecoverySheetView) ->
     format!(
         "Pollux recovery sheet. Keep it outside the cluster: no backup can be restored without it.\n\n\
          Repository:   {repository}\nLocation:     {location}\n{KEY_LABEL} {}\n\n\
-         On a new cluster:  pollux repo add {repository} LOCATION --key THIS-FILE --read-only\n\
+         On a new cluster:  pollux repo add {repository} LOCATION --key THIS-FILE\n\
          Without Pollux:    the key is the password for restic\n",
         key.0
     )

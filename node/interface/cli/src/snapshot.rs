@@ -246,7 +246,11 @@ fn snapshot_table(all: &[SnapshotView]) -> String {
             age(now, snapshot.taken),
             bytes(size),
             volumes.join(", "),
-            if snapshot.usable { String::new() } else { "unfinished: delete it".to_owned() },
+            if snapshot.usable {
+                snapshot.trouble.clone().unwrap_or_default()
+            } else {
+                "unfinished: delete it".to_owned()
+            },
         ]
     });
     table(["VM", "SNAPSHOT", "TAKEN", "AGE", "SIZE", "VOLUMES", "WHY"], &[4], rows)

@@ -185,9 +185,8 @@ fn fields(file: &VmSpecFile) -> Map<String, Value> {
     without_nulls(serde_json::json!(file)).as_object().cloned().unwrap_or_default()
 }
 
-/// A VM loses its protection, its watchdog, Secure Boot or its TPM only if the file says so.
+/// A VM loses its watchdog, Secure Boot or its TPM only if the file says so.
 fn keep_protections(declared: &mut VmSettings, current: &CreateVm) {
-    declared.protection = declared.protection.or(PartialVm::from(current.clone()).settings.protection);
     declared.watchdog = declared.watchdog.or(unless_default(current.watchdog));
     declared.tpm = declared.tpm.or(unless_default(current.has_tpm()));
     // A file that asks for a BIOS has given up Secure Boot.

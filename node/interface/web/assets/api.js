@@ -1,10 +1,10 @@
-// Requests to the API. None is retried: a request without a response may have taken effect.
+// Requests to the API. None is retried by itself: a request without a response may have taken effect.
 
 /** A failure with its remedy, as the API's errors are. */
 export class Failure extends Error {
-  constructor(message, todo = "", kind = "invalid") {
+  constructor(message, todo = "", kind = "invalid", code = "") {
     super(message);
-    Object.assign(this, { todo, kind });
+    Object.assign(this, { todo, kind, code });
   }
 }
 
@@ -26,12 +26,23 @@ function parseResponse(status, text) {
       "unknown",
     );
   }
-  if (status >= 400) throw new Failure(body.message, body.todo, body.kind);
+  if (status >= 400) throw new Failure(body.message, body.todo, body.kind, body.code);
   return body;
 }
 
 /** Sends `request`, such as "POST /v1/vms/web/stop", and returns the response. */
 export async function call(request, body, headers = {}) {
+  try {
+    return await send(request, body, headers);
+  } catch (failure) {
+    if (failure.code !== "protection_at_risk") throw failure;
+    // The refusal has changed nothing, so the request can be repeated with the user's consent.
+    if (!confirm(`${failure.message}.\n\nDo it anyway?`)) throw new Failure(failure.message, "nothing was changed");
+    return send(request, body, { ...headers, "pollux-allow-unprotected": "true" });
+  }
+}
+
+async function send(request, body, headers) {
   const [method, path] = request.split(" ");
   const limit = /^\/v1\/(snapshots|images|vm-actions|repositories)/.test(path) ? SLOW_TIMEOUT_MS : RESPONSE_TIMEOUT_MS;
   const options = { method, headers, signal: AbortSignal.timeout(limit) };

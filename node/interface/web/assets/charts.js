@@ -9,9 +9,9 @@ const DAY_MS = 86_400_000;
 /** The distance from which the cursor shows an event, in pixels. */
 const NEAR_EVENT = 6;
 const EVENTS_SHOWN = 3;
-const COLORS = ["--accent", "--chart-second", "--chart-third"];
+const COLORS = ["--accent", "--chart-second", "--chart-third", "--faint"];
 const HINT =
-  "Point at a chart for its values, and at a dashed line for its event. Drag to zoom in, and double-click to zoom out.";
+  "Point at a chart for its values, and at a dashed line for its event. Nothing ran in a shaded time. Drag to zoom in, and double-click to zoom out.";
 
 const digits = (value) => value.toLocaleString([], { maximumSignificantDigits: 3 });
 
@@ -35,9 +35,10 @@ const CHARTS = [
     "Disk latency",
     LATENCY,
     {
-      "Local disk": latency((it) => it.wait_us - it.replica_wait_us - it.link_wait_us),
+      "Local disk": latency((it) => it.wait_us - it.replica_wait_us - it.link_wait_us - it.limit_wait_us),
       Replica: latency((it) => it.replica_wait_us),
       Link: latency((it) => it.link_wait_us),
+      "Its limit": latency((it) => it.limit_wait_us),
     },
   ],
   ["Disk throughput", RATE, { Read: (it) => it.read_bytes_per_s, Written: (it) => it.written_bytes_per_s }],
@@ -113,7 +114,7 @@ export class Charts {
       ],
       series: [{}, ...series],
       hooks: {
-        draw: [(plot) => this.drawEvents(plot)],
+        draw: [(plot) => this.drawGaps(plot), (plot) => this.drawEvents(plot)],
         setCursor: [(plot) => this.describeCursor(plot)],
         setSelect: [() => (this.isZoomed = true)],
       },
@@ -123,6 +124,20 @@ export class Charts {
     plot.over.addEventListener("dblclick", () => this.draw());
     new ResizeObserver(() => plot.setSize({ width: figure.clientWidth, height: HEIGHT })).observe(figure);
     return plot;
+  }
+
+  /** Shades the times in which the guest or host did not run, so that they do not look idle. */
+  drawGaps(plot) {
+    const { ctx, bbox } = plot;
+    const position = (at) => Math.min(Math.max(plot.valToPos(at, "x", true), bbox.left), bbox.left + bbox.width);
+    const points = withGaps(this.history);
+    ctx.save();
+    Object.assign(ctx, { fillStyle: color("--edge")(), globalAlpha: 0.25 });
+    for (const [index, { at, isGap }] of points.entries()) {
+      const end = points[index + 1]?.at ?? this.history.to;
+      if (isGap) ctx.fillRect(position(at), bbox.top, position(end) - position(at), bbox.height);
+    }
+    ctx.restore();
   }
 
   drawEvents(plot) {

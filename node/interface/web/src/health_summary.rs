@@ -35,8 +35,10 @@ pub(crate) fn summary(overview: &ClusterOverview) -> (StatusSeverity, String) {
         .iter()
         .filter(|vm| vm.phase != VmOwnershipPhaseView::Stopped && !overview.is_protected(vm))
         .count();
+    let single = overview.volumes.iter().filter(|volume| volume.has_one_copy()).count();
     let text = match (cluster.may_lose.unwrap_or(0), exposed) {
         (0, _) => "Healthy, but it takes three nodes to survive the loss of one.".into(),
+        (_, 0) if single > 0 => format!("Healthy, but {} would be lost with one host.", count(single, "volume")),
         (_, 0) => "Healthy: survives the loss of any one host.".into(),
         (_, 1) => "Healthy, but 1 VM would stop if its host died.".into(),
         (_, many) => format!("Healthy, but {many} VMs would stop if their hosts died."),

@@ -110,9 +110,10 @@ fn volume_table(ctx: PageRenderContext<'_>, volumes: &[&VolumeView]) -> Markup {
     table(["Name", "VM", "Size", "Replicas", ""], volumes.iter().copied().map(row), "None.")
 }
 
-pub(crate) const fn health(volume: &VolumeView) -> (StatusSeverity, &'static str) {
+pub(crate) fn health(volume: &VolumeView) -> (StatusSeverity, &'static str) {
     match volume.health {
         VolumeHealth::Making => (StatusSeverity::Busy, "being created"),
+        VolumeHealth::Ready if volume.has_one_copy() => (StatusSeverity::Warning, "ready, one copy"),
         VolumeHealth::Ready => (StatusSeverity::Good, "ready"),
         VolumeHealth::Degraded => (StatusSeverity::Warning, "degraded"),
         VolumeHealth::Failed => (StatusSeverity::Bad, "failed"),

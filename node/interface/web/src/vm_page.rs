@@ -125,7 +125,14 @@ fn notes(vm: &VmView) -> Markup {
 
 fn snapshot_section(ctx: PageRenderContext<'_>, vm: &VmView) -> Markup {
     let row = |snapshot: &SnapshotView| {
-        let name = html! { (snapshot.name) @if !snapshot.usable { " " (badge(StatusSeverity::Bad, "unfinished")) } };
+        let name = html! {
+            (snapshot.name)
+            @if !snapshot.usable {
+                " " (badge(StatusSeverity::Bad, "unfinished"))
+            } @else if let Some(trouble) = &snapshot.trouble {
+                " " (badge(StatusSeverity::Warning, trouble))
+            }
+        };
         let buttons = buttons(ctx, snapshots::for_snapshot(vm, snapshot));
         (format!("snapshot-{}", snapshot.name), [name, ago(ctx.now, snapshot.taken), buttons])
     };

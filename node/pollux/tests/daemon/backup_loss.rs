@@ -56,7 +56,11 @@ fn backups_of_an_earlier_cluster_are_watched_and_deleted_ones_are_not() {
     let vanished = cluster.back_up_web();
     cluster.run("repo remove vault").success();
     cluster
-        .run(&format!("repo add vault {} --key {} --allow-unsafe-storage", vault.display(), sheet.display()))
+        .run(&format!(
+            "repo add vault {} --key {} --read-only=no --allow-unsafe-storage",
+            vault.display(),
+            sheet.display()
+        ))
         .success();
     cluster.run("repo prune vault").success();
 

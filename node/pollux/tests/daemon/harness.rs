@@ -105,6 +105,12 @@ impl TestCluster {
         let dir = cluster.state_dir(name).display().to_string();
         cluster.on(name, &["cluster", "init", "--name", name, "--listen", &listen, "--dir", &dir]).success();
         cluster.start(name);
+        // A test says so if it wants a VM that is restarted elsewhere, and pauses without a quorum.
+        wait_until(
+            "the setting",
+            || cluster.run_on(name, "cluster set --default-protection none"),
+            |set| set.code == 0,
+        );
         cluster
     }
 

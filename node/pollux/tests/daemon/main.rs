@@ -43,6 +43,7 @@ mod notifications;
 mod pool_space;
 mod private_access;
 mod process_harness;
+mod protection_check;
 mod readdress;
 mod rebuild;
 mod rehearsal;

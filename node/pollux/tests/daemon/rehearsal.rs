@@ -48,7 +48,7 @@ fn status_notices_what_a_restart_would_lack() {
 #[test]
 fn remedy_for_a_disk_on_one_other_host_makes_the_cluster_healthy() {
     let cluster = with_protected_vm();
-    cluster.run("volume replica remove data n1:fast").success();
+    cluster.run("volume replica remove data n1:fast --allow-unprotected").success();
 
     let status = cluster.json("cluster status");
     let found = problem(&status["problems"], "no_restart_target").unwrap_or_else(|| panic!("{status}"));

@@ -98,7 +98,7 @@ fn definition_is_applied_idempotently_and_only_one_concurrent_writer_wins() {
     let plan = apply(&sparse);
     assert_eq!(plan.changes.iter().map(|change| &change.setting).collect::<Vec<_>>(), ["priority", "protection"]);
     assert_eq!(apply(&sparse).changes, []);
-    assert_eq!((Some(read().revision), read().spec.protection), (plan.revision.clone(), Protection::Restart));
+    assert_eq!((Some(read().revision), read().spec.protection), (plan.revision.clone(), Some(Protection::Restart)));
 
     let [two, three] = [2, 3].map(|vcpus| ApplyVm {
         set: Some(SetVm { vcpus: Some(vcpus), ..SetVm::default() }),

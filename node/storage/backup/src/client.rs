@@ -177,9 +177,15 @@ impl BackupWorker {
     }
 
     /// The backups of a job that its retention policy no longer needs, except for `spared`.
-    pub async fn expired(&self, job: &BackupJob, now: UnixMs, spared: Vec<u64>) -> Result<Vec<u64>, WorkerError> {
+    pub async fn expired(
+        &self,
+        job: &BackupJob,
+        now: UnixMs,
+        new_backup: u64,
+        spared: Vec<u64>,
+    ) -> Result<Vec<u64>, WorkerError> {
         let BackupJobSettings { retention: keep, time_zone: zone, .. } = job.settings.clone();
-        self.call(&Request::Expired { job: job.name.clone(), keep, zone, now, spared }).await
+        self.call(&Request::Expired { job: job.name.clone(), keep, zone, now, new_backup, spared }).await
     }
 
     /// Extends the object locks if they end too soon. Takes and returns their end.

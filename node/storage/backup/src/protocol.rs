@@ -75,6 +75,8 @@ pub(crate) enum Request {
         keep: String,
         zone: String,
         now: UnixMs,
+        /// Only the backups of the same VM as this one expire, and it stays.
+        new_backup: u64,
         spared: Vec<u64>,
     },
     ExtendLock {

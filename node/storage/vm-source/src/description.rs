@@ -53,6 +53,8 @@ pub struct SourceVm {
     pub unsupported: Vec<String>,
     /// Other things that its user should know before the import.
     pub warnings: Vec<String>,
+    /// Those of both lists that mean lost data, a wrong copy or a wrong network.
+    pub risks: BTreeSet<String>,
     /// The keys of the settings that Pollux does not know.
     pub unknown_settings: BTreeSet<String>,
     /// A file that exists while it runs, relative to the description. `{file}` is the description's name, and `{stem}`
@@ -156,6 +158,8 @@ pub struct SourceNic {
     pub trunk: Option<String>,
     /// Its MTU, in bytes.
     pub mtu: Option<u32>,
+    /// It is in a port group of its network, whose VLAN is set outside the description.
+    pub is_port_group: bool,
     /// It is a virtio device.
     pub virtio: bool,
 }
@@ -213,13 +217,16 @@ impl SourceVm {
     /// Records something that is not carried over, once.
     pub(crate) fn skip(&mut self, what: impl Into<String>) {
         let what = what.into();
+        if [setting_rules::HIBERNATED_MEMORY, setting_rules::PERSISTENT_MEMORY].contains(&what.as_str()) {
+            self.risks.insert(what.clone());
+        }
         if !self.unsupported.contains(&what) && self.unsupported.len() < DEVICES_MAX {
             self.unsupported.push(what);
         }
     }
 
     fn skip_disk_trait(&mut self, slot: &str, disk_trait: DiskTrait) {
-        self.skip(match disk_trait {
+        let what = match disk_trait {
             DiskTrait::Shared => format!("the sharing of {slot} with other VMs"),
             DiskTrait::ReadOnly => format!("that {slot} is read-only; the guest can write to it"),
             DiskTrait::Nonpersistent => format!("that {slot} is nonpersistent; it keeps what the guest writes"),
@@ -227,7 +234,11 @@ impl SourceVm {
                 "the sector size of {slot}; the guest will not find its partitions on a disk with 512-byte sectors"
             ),
             DiskTrait::Unplugged => format!("that {slot} is unplugged; to leave it out, use --disk NUMBER=skip"),
-        });
+        };
+        if !matches!(disk_trait, DiskTrait::Unplugged) && self.risks.len() < DEVICES_MAX {
+            self.risks.insert(what.clone());
+        }
+        self.skip(what);
     }
 
     /// Warns if the boot order has changed the order of the disks, which had these `positions`.

@@ -77,6 +77,8 @@ pub struct DriveStats {
     pub replica_latency: Duration,
     /// The part on the links to them.
     pub link_latency: Duration,
+    /// The part in which requests waited for the limits of their VM.
+    pub limit_latency: Duration,
 }
 
 impl std::ops::Add for DriveStats {
@@ -88,6 +90,7 @@ impl std::ops::Add for DriveStats {
             written_bytes: self.written_bytes + other.written_bytes,
             requests: self.requests + other.requests,
             total_latency: self.total_latency + other.total_latency,
+            limit_latency: self.limit_latency + other.limit_latency,
             replica_latency: self.replica_latency + other.replica_latency,
             link_latency: self.link_latency + other.link_latency,
         }

@@ -209,6 +209,7 @@ impl ProtocolSimWorld {
             | VmCommand::ChangeVm { .. }
             | VmCommand::ChangeNicGuard { .. }
             | VmCommand::EndOutage { .. }
+            | VmCommand::ReportDiskPause { .. }
             | VmCommand::DeleteVm { .. }
             | VmCommand::SetProtection { .. }
             | VmCommand::Plug { .. }

@@ -88,7 +88,11 @@ impl Configuration {
                 let settings = format!("name = \"{volume}\"\nsize_gib = {}", self.volume_gib);
                 writeln!(text, "resource \"pollux_volume\" \"{volume}\" {{\n{settings}\n}}").unwrap();
             }
-            writeln!(text, "resource \"pollux_vm\" \"{name}\" {{\nname = \"{name}\"\nrunning = false").unwrap();
+            writeln!(
+                text,
+                "resource \"pollux_vm\" \"{name}\" {{\nname = \"{name}\"\nrunning = false\nallow_replace = true"
+            )
+            .unwrap();
             for (attribute, value) in attributes.iter().filter(|(_, value)| !value.is_empty()) {
                 let value = value.replace("VM", name).replace("NUMBER", &number.to_string());
                 writeln!(text, "{attribute} = {value}").unwrap();

@@ -156,6 +156,7 @@ mod tests {
     fn deletes_unfinished_and_oldest_snapshots() {
         let volume = |name| SnapshotMemberVolume { of: EXTRA_VOLUME.into(), name, size_bytes: 0, places: Vec::new() };
         let snapshot = |name: &str, vm: Option<&str>, taken, usable| SnapshotView {
+            trouble: None,
             name: name.into(),
             vm: vm.map(Into::into),
             taken,

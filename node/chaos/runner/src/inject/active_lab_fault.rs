@@ -6,6 +6,7 @@ use crate::{
     cancellation_flag::ChaosRunCancellationFlag,
     cluster_status::inventory::ClusterInventory,
     inject::{
+        careless_operator,
         daemon_injector::FaultInjectionApiClient,
         injector::{ChaosFaultInjector, LabInjector},
     },
@@ -56,9 +57,10 @@ pub fn inject(testbed: &RunningLabTestbed, fault: &Fault, before: &ClusterInvent
         let lab = LabInjector { testbed, vms: &vms };
         let daemons = FaultInjectionApiClient { lab };
         // Daemons take a moment to agree on a fault. One from outside comes in the middle of an operator's work.
-        let from_outside = testbed.is_busy && !matches!(fault, Fault::Internal { .. });
+        let from_outside = (testbed.is_busy || testbed.is_careless) && !matches!(fault, Fault::Internal { .. });
         let injector: &dyn ChaosFaultInjector = if from_outside { &lab } else { &daemons };
-        let outcome = apply_fault(injector, fault, interrupt);
+        let check = || if testbed.is_careless { careless_operator::check_survivors(testbed) } else { Vec::new() };
+        let outcome = apply_fault(injector, fault, interrupt, check);
         journal.note(&format!("{} ended: {outcome:?}", fault.text()));
 
         // A guest that is between two machines has no QEMU to kill for a moment.
@@ -84,8 +86,13 @@ fn burst_writes(testbed: &RunningLabTestbed, fault: &Fault, before: &ClusterInve
     testbed.interrupt.sleep(STEP_INTERVAL);
 }
 
-/// Starts a fault, and ends it after its duration or on interrupt.
-fn apply_fault(injector: &dyn ChaosFaultInjector, fault: &Fault, interrupt: &ChaosRunCancellationFlag) -> FaultOutcome {
+/// Starts a fault, and ends it after its duration or on interrupt. `check` gives the findings before that end.
+fn apply_fault(
+    injector: &dyn ChaosFaultInjector,
+    fault: &Fault,
+    interrupt: &ChaosRunCancellationFlag,
+    check: impl FnOnce() -> Vec<String>,
+) -> FaultOutcome {
     if let Err(error) = injector.begin(fault) {
         return FaultOutcome::Missed(error.to_string());
     }
@@ -93,8 +100,10 @@ fn apply_fault(injector: &dyn ChaosFaultInjector, fault: &Fault, interrupt: &Cha
         return FaultOutcome::Stuck(error.to_string());
     }
     interrupt.sleep(fault.duration());
+    let findings = check();
     match injector.end(fault) {
-        Ok(()) => FaultOutcome::Completed,
+        Ok(()) if findings.is_empty() => FaultOutcome::Completed,
+        Ok(()) => FaultOutcome::Stuck(findings.join("; ")),
         Err(error) => FaultOutcome::Stuck(error.to_string()),
     }
 }
@@ -139,7 +148,7 @@ mod tests {
         let fault = Fault::Kill { node: 1, duration: Duration::ZERO };
         let inflicted = |fails_at| {
             let injector = MockInjector { calls: RefCell::default(), fails_at };
-            let outcome = apply_fault(&injector, &fault, &ChaosRunCancellationFlag::default());
+            let outcome = apply_fault(&injector, &fault, &ChaosRunCancellationFlag::default(), Vec::new);
             (outcome, injector.calls.into_inner())
         };
         assert_eq!(inflicted(None), (FaultOutcome::Completed, vec!["begin", "spread", "end"]));

@@ -1,6 +1,7 @@
 //! Injects faults, runs operator jobs beside them, and waits for recovery.
 
 pub mod active_lab_fault;
+pub mod careless_operator;
 pub mod cli_outcome;
 pub mod daemon_injector;
 pub mod injector;

@@ -5,7 +5,9 @@
 use std::time::{Duration, Instant};
 
 use crate::{
-    cluster_status::inventory::ClusterInventory, inject::operator_jobs, lab::lab_setup::RunningLabTestbed,
+    cluster_status::inventory::ClusterInventory,
+    inject::{careless_operator, operator_jobs},
+    lab::lab_setup::RunningLabTestbed,
     scenario::fault::Fault,
 };
 
@@ -24,6 +26,8 @@ pub enum PostFaultRecoveryError {
     Cleanup(#[from] operator_jobs::ChaosOperatorCliError),
     #[error("the failed hardware cannot be replaced: {0:#}")]
     Replacement(anyhow::Error),
+    #[error("{0:#}")]
+    Advice(anyhow::Error),
     #[error("the cluster is still unhealthy after {waited_s} s: {finding}")]
     Timeout { waited_s: u64, finding: String },
 }
@@ -47,6 +51,11 @@ pub fn recover(
     fault: &Fault,
 ) -> Result<Option<(ClusterInventory, Duration)>, PostFaultRecoveryError> {
     let started = Instant::now();
+    if testbed.is_careless {
+        // Its changes may have left the VMs nothing to survive a second loss with.
+        let healthy = careless_operator::follow_advice(testbed).map_err(PostFaultRecoveryError::Advice)?;
+        return Ok(healthy.map(|inventory| (inventory, started.elapsed())));
+    }
     let Some(lost) = fault.lost_node() else {
         return Ok(wait_healthy(testbed)?.map(|inventory| (inventory, started.elapsed())));
     };

@@ -17,7 +17,10 @@ use crate::{
         cli_json::Vm,
         inventory::{EXTRA_VOLUME, POOLS, SHARED_POOL, to_args},
     },
-    inject::cli_outcome::{self, CliRunOutcome},
+    inject::{
+        careless_operator,
+        cli_outcome::{self, CliRunOutcome},
+    },
     lab::{
         guest_definitions::{GUESTS, KERNEL_OPTIONS, LabVmDefinition, MEMORY, address, guests, node},
         guest_hardware_variants::{GuestHardwareVariant, Hardware},
@@ -56,6 +59,8 @@ pub struct TestbedConfig {
     pub pools_dir: PathBuf,
     /// An operator works on it. That takes more guests.
     pub busy: bool,
+    /// A [careless operator](crate::inject::careless_operator) works on it between the faults.
+    pub careless: bool,
     /// Number of its guests.
     pub vms: usize,
     /// Its pools have file systems of their own, which can take snapshots.
@@ -92,6 +97,8 @@ pub struct RunningLabTestbed {
     pub sizes: [u64; GUESTS.len()],
     /// An operator works on it.
     pub is_busy: bool,
+    /// See [`TestbedConfig::careless`].
+    pub is_careless: bool,
     /// The jobs that must succeed between two faults.
     pub(crate) healthy_jobs: HealthyJobs,
     pub(crate) journal: ChaosRunTextLog,
@@ -128,6 +135,7 @@ impl RunningLabTestbed {
             nodes,
             sizes: [0; GUESTS.len()],
             is_busy: config.busy,
+            is_careless: config.careless,
             healthy_jobs: HealthyJobs { snapshots: config.snapshots, others: config.busy },
             journal: ChaosRunTextLog::new(started),
             interrupt: interrupt.clone(),
@@ -139,6 +147,9 @@ impl RunningLabTestbed {
         testbed.wait_formed()?;
         for via in 0..testbed.nodes.hosts().len() {
             testbed.add_pools(via)?;
+            if config.careless {
+                careless_operator::set_side_bridge(&testbed, testbed.nodes.hosts()[via].name(), true)?;
+            }
         }
         if config.self_healing {
             testbed.set_up_site()?;
@@ -203,6 +214,8 @@ impl RunningLabTestbed {
         let append = format!("{KERNEL_OPTIONS} pollux.ip={}/24 pollux.hostname={name}{agent}", address(number));
         let memory = if has(GuestHardwareVariant::Uefi) { UEFI_MEMORY } else { MEMORY };
         let mut create = to_args(&["vm", "create", name, "--node", &node(home), "--memory", memory, "--nic", "br0"]);
+        // It gets its protection once it has booted.
+        create.extend(to_args(&["--protect", "none"]));
 
         if has(GuestHardwareVariant::Uefi) {
             let volume = format!("{name}-boot");

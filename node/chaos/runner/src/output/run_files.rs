@@ -53,13 +53,10 @@ pub fn write_all(
     script: Option<&ScenarioPlayback>,
 ) -> Result<PathBuf> {
     write_scenario(out, script)?;
-    record.repeat = vec![match script {
-        Some(script) => {
-            let command = format!("pollux chaos run {} {}", out.join("run.toml").display(), script.options());
-            command.trim_end().to_owned()
-        }
-        None => format!("deploy/chaos --seed {}", record.seed),
-    }];
+    if let Some(script) = script {
+        let command = format!("pollux chaos run {} {}", out.join("run.toml").display(), script.options());
+        record.repeat = vec![command.trim_end().to_owned()];
+    }
     write(&out.join("record.json"), &serde_json::to_string_pretty(record).context("cannot encode the record")?)?;
     if let Some(path) = junit_path {
         write(path, &junit(record).context("cannot encode the results as JUnit")?)?;

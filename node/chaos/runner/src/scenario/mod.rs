@@ -1,5 +1,6 @@
 //! Chooses faults and their targets, from a scenario file or a seed.
 
+pub mod careless;
 pub mod fault;
 pub mod generator;
 pub mod healthy_jobs;

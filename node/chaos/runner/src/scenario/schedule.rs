@@ -1,11 +1,16 @@
 //! The fault schedule of a run: yields the next round from a scenario file or a seed. Pure.
 
-use rand::rngs::StdRng;
+use std::time::Duration;
+
+use pollux_lab::NODES_MAX;
+use rand::{rngs::StdRng, seq::IteratorRandom as _};
 
 use crate::{
     cluster_status::inventory::ClusterInventory,
     judge::record::{FaultRoundRecord, WatchedVmRecord},
+    lab::guest_definitions::node,
     scenario::{
+        fault::Fault,
         generator::{FaultRoundGenerator, PlannedFaultRound},
         scenario_file::{FaultRandomizer, ScenarioFaultEntry, ScenarioFile},
         targeting,
@@ -21,6 +26,12 @@ const TARGET_ATTEMPTS: usize = 50;
 pub enum FaultSchedule {
     /// Endless random faults with concurrent operator jobs.
     Random(Box<FaultRoundGenerator<StdRng>>),
+    /// Endless kills of a host, each after the steps of a careless operator.
+    Careless {
+        random: Box<StdRng>,
+        /// The rounds so far.
+        rounds: u32,
+    },
     /// A scenario file.
     FaultScript(Box<ScenarioPlayback>),
 }
@@ -172,6 +183,18 @@ fn round(
     Ok(PlannedFaultRound { number, fault, text: entry.text(), after, jobs: Vec::new(), command })
 }
 
+/// Kills a host that a VM needs, as its own or for a replica.
+fn kill_round(number: u32, random: &mut StdRng, inventory: &ClusterInventory) -> PlannedFaultRound {
+    let owners = inventory.vms.iter().filter_map(|vm| vm.node.as_ref());
+    let attached = inventory.volumes.iter().filter(|volume| volume.vm.is_some());
+    let holders = attached.flat_map(|volume| &volume.replicas).map(|replica| &replica.node);
+    let victim = owners.chain(holders).choose(random);
+    let node = (1..=NODES_MAX).find(|number| Some(&node(*number)) == victim).unwrap_or(1);
+
+    let fault = Fault::Kill { node, duration: Duration::from_secs(5) };
+    PlannedFaultRound { number, text: fault.text(), fault, after: Duration::ZERO, jobs: Vec::new(), command: None }
+}
+
 impl FaultSchedule {
     /// The next step. The cluster must be healthy.
     pub fn next(&mut self, inventory: &ClusterInventory) -> NextFaultRound {
@@ -180,6 +203,10 @@ impl FaultSchedule {
                 Some(round) => NextFaultRound::Play(targeting::retarget(round, inventory)),
                 None => NextFaultRound::Finished,
             },
+            Self::Careless { random, rounds } => {
+                *rounds += 1;
+                NextFaultRound::Play(kill_round(*rounds, random, inventory))
+            }
             Self::FaultScript(script) => script.next(|number, entry| round(number, entry, inventory)),
         }
     }
@@ -188,7 +215,7 @@ impl FaultSchedule {
     #[must_use]
     pub fn script(&self) -> Option<&ScenarioPlayback> {
         match self {
-            Self::Random(_) => None,
+            Self::Random(_) | Self::Careless { .. } => None,
             Self::FaultScript(script) => Some(script),
         }
     }

@@ -89,6 +89,7 @@ pub(super) struct QemuGuest {
     /// Lock order: this, then the locks of the drives and the console.
     rescue_record: SyncMutex<Option<RescueRecord>>,
     limits: watch::Sender<limits::WantedLimits>,
+    limit_wait: SyncMutex<limits::LimitWait>,
     dimm_slots: pollux_state::hot_add::DimmSlots,
     pub(super) nics: GuestNics,
     drives: GuestDrives,
@@ -177,6 +178,7 @@ impl QemuGuest {
             rescue_record: SyncMutex::default(),
             dimm_slots: request.dimm_slots,
             limits: watch::Sender::new(limits::WantedLimits { limits: request.spec.limits(), is_boosted: is_standby }),
+            limit_wait: SyncMutex::default(),
             drives,
             tracker: Arc::new(Mutex::new(tracked)),
             standby_huge_pages: Mutex::default(),
@@ -666,7 +668,7 @@ impl Guest for QemuGuest {
             cpu_time,
             cpu_wait: self.machine.vcpu_wait(),
             memory_bytes: self.memory.allocated_bytes().ok()?,
-            disks: self.drives.traffic(),
+            disks: self.disk_traffic().await,
             received_bytes: frames.bytes_in,
             sent_bytes: frames.bytes_out,
         })

@@ -393,9 +393,8 @@ impl BackupPass<'_> {
         let state = self.service.cluster.applied();
         let Some(job) = self.task.job.and_then(|job| state.backups.jobs.get(&job)) else { return Ok(()) };
 
-        // After the clock was set back, the new backup is not the newest.
-        let spared = [backups_in_use(&state), vec![new_backup]].concat();
-        let expired = self.worker.expired(job, self.service.cluster.wall.now(), spared).await;
+        let expired =
+            self.worker.expired(job, self.service.cluster.wall.now(), new_backup, backups_in_use(&state)).await;
         let expired = expired.map_err(|error| worker_error(&self.service.cluster, &self.repository.name, &error))?;
         Inventory { service: self.service, repository: self.repository, worker: self.worker }.delete(&expired).await
     }

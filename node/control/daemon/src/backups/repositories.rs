@@ -40,8 +40,9 @@ impl Repositories for BackupService {
             location: String::new(),
             secrets: SecretsId(0),
             key_confirmed: false,
-            // `as_of` shows a versioned S3 bucket as it was at an earlier time, and that cannot be written.
-            read_only: as_of.is_some(),
+            // An existing repository may belong to a cluster that still writes to it. `as_of` shows a versioned S3
+            // bucket as it was at an earlier time, and that cannot be written.
+            read_only: given.key.is_some() || as_of.is_some(),
             object_lock_ms: None,
             as_of,
             timeout_ms: REPOSITORY_TIMEOUT_MS_DEFAULT,

@@ -240,19 +240,28 @@ impl BackupService {
 
         let mut accepted = CreateVm {
             placement: SetVmAffinity::default(),
-            protection: Protection::None,
+            protection: Some(Protection::None),
             // A test has the original's MAC addresses, which may be in use. The caller adds its NICs, disconnected.
             nics: if is_test { Vec::new() } else { wanted.nics.clone() },
             ..wanted.clone()
         };
         let mut new = validate(&accepted).await?;
 
-        let additions: [(&str, &(dyn Fn(CreateVm) -> CreateVm + Sync)); 2] = [
-            ("affinity rules", &|vm| CreateVm { placement: wanted.placement.clone(), ..vm }),
-            ("protection", &|vm| CreateVm { protection: wanted.protection, ..vm }),
+        // Each is tried by itself, so that one that this cluster cannot give costs the VM no other.
+        let SetVmAffinity { nodes, labels, apart_from, together_with } = &wanted.placement;
+        let default_protection = wanted.protection.filter(|protection| *protection == Protection::None);
+        type Addition<'a> = &'a (dyn Fn(&mut CreateVm) + Sync);
+        let additions: [(&str, Addition<'_>); 6] = [
+            ("rule about nodes", &|vm| vm.placement.nodes.clone_from(nodes)),
+            ("rule about labels", &|vm| vm.placement.labels.clone_from(labels)),
+            ("rule to run apart from other VMs", &|vm| vm.placement.apart_from.clone_from(apart_from)),
+            ("rule to run together with other VMs", &|vm| vm.placement.together_with.clone_from(together_with)),
+            ("default protection", &|vm| vm.protection = default_protection),
+            ("protection", &|vm| vm.protection = wanted.protection),
         ];
         for (what, add) in additions {
-            let richer = add(accepted.clone());
+            let mut richer = accepted.clone();
+            add(&mut richer);
             // The VM had none, so there is nothing to add.
             if richer == accepted {
                 continue;
@@ -409,7 +418,7 @@ impl Definition {
         }
         if is_test {
             // The VM of a restore test is temporary, and its disks have a single replica.
-            vm.protection = Protection::None;
+            vm.protection = Some(Protection::None);
             vm.placement = SetVmAffinity::default();
             vm.autostart = false;
         }

@@ -106,6 +106,7 @@ impl CreationService {
         for volume in volumes {
             let create = volume.create_command();
             simulated = self.cluster.dry_run(&simulated, [&create]).map_err(|error| error.volume(&volume.name))?;
+            simulated = self.volumes.simulate_wanted_replicas(&simulated, &volume.name, &volume.replicas)?;
             if let Some(set_serial) = simulated.volume_named(&volume.name).and_then(|new| volume.set_serial(new.id)) {
                 simulated = self.cluster.dry_run(&simulated, [&set_serial])?;
             }

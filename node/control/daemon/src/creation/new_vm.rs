@@ -1,6 +1,6 @@
 //! Validates a VM together with its new volumes, and creates it after them.
 
-use pollux_api::{ApiError, CreateVm, VmLimits, VmPlacementPriority, VmView};
+use pollux_api::{ApiError, Blocker, CreateVm, ErrorCode, VmLimits, VmPlacementPriority, VmView};
 use pollux_state::{ClusterState, smbios_uuid::SmbiosUuid};
 
 use super::{CreationJob, NewVolume, close_files};
@@ -107,10 +107,17 @@ impl CreationService {
             self.volumes.set_managed_by(volume, &request.managed_by).await?;
         }
 
-        let mut new = Box::pin(self.vms.validate_new_vm(&state, request)).await?;
+        let (mut new, blocker) = match Box::pin(self.vms.validate_new_vm(&state, request.clone())).await {
+            // Other VMs have taken the memory during the copy, which is not thrown away for that.
+            Err(error) if error.code == ErrorCode::InsufficientMemory => {
+                let stopped = Box::pin(self.vms.validate_new_vm(&state, CreateVm { start: false, ..request })).await?;
+                (stopped, Some(Blocker::new("memory", error.message)))
+            }
+            validated => (validated?, None),
+        };
         new.spec.uuid = uuid;
-        // The reply tells the user if a shutdown keeps the VM from starting.
-        let waits_for = new.shutdown_blocker().map(|blocker| vec![blocker]);
+        // The reply tells the user what keeps the VM from starting.
+        let waits_for = blocker.or_else(|| new.shutdown_blocker()).map(|blocker| vec![blocker]);
         let created = Box::pin(self.vms.commit_new_vm(new)).await?;
         Ok(VmView { waits_for, ..created })
     }

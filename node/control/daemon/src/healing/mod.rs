@@ -1,6 +1,7 @@
 //! The daemon's side of self-healing. [`pollux_healing`] plans, and [`pollux_leader`] acts.
 
 mod observations;
+pub(crate) mod protection_check;
 pub(crate) mod rehearsal;
 pub(crate) mod settings;
 pub(crate) mod status;

@@ -11,8 +11,7 @@ use pollux_state::{
     feature_level::REHEARSAL_SINCE,
     ha_settings::HaSuspension,
     id::{NodeId, VmId},
-    limits::INITIAL_REPLICAS_MAX,
-    placement::{Circumstances, HostFacts, Obstacle, ObstacleKind, PlacementBlockerKind, Rehearsal},
+    placement::{Circumstances, HostFacts, Obstacle, ObstacleKind, PlacementBlockerKind, Rehearsal, Remedy},
     vm::{Protection, Vm},
     volume::Volume,
 };
@@ -37,7 +36,7 @@ impl HealingService {
     }
 
     /// Asks each host that is up about the requirements of all protected VMs, in one RPC.
-    async fn ask_hosts(&self, state: &ClusterState, down: &DownNodes) -> HostFacts {
+    pub(super) async fn ask_hosts(&self, state: &ClusterState, down: &DownNodes) -> HostFacts {
         let mut facts = HostFacts::default();
         let required = Vec::from_iter(Rehearsal::requirements(state));
         if required.is_empty() || state.level < REHEARSAL_SINCE {
@@ -98,44 +97,56 @@ fn has_own_problem(state: &ClusterState, vm: &Vm, obstacle: &Obstacle) -> bool {
 
 /// What removes an obstacle.
 pub(crate) fn remedy(state: &ClusterState, obstacle: &Obstacle) -> String {
-    let remedy = match obstacle.kind {
+    let volume_name = |id| state.volumes.get(&id).map_or("", |volume| volume.name.as_str());
+    match obstacle.remedy(state) {
+        Some(Remedy::SetReplicas { volume, count }) => {
+            format!("give it a replica on another host: `pollux volume set {} --replicas {count}`", volume_name(volume))
+        }
+        Some(Remedy::Undrain(node)) => {
+            format!("end that drain when the maintenance is over: `pollux node undrain {}`", state.node_name(node))
+        }
+        Some(Remedy::ResumeHealing) => "end the pause: `pollux cluster resume-healing`".to_owned(),
+        None => advice(state, obstacle.kind),
+    }
+}
+
+/// What a person can do about an obstacle that no single command removes.
+fn advice(state: &ClusterState, obstacle: ObstacleKind) -> String {
+    let advice = match obstacle {
         ObstacleKind::Volume(id) => {
-            return state.volumes.get(&id).map(|volume| volume_remedy(state, volume)).unwrap_or_default();
+            return state.volumes.get(&id).map(|volume| volume_advice(state, volume)).unwrap_or_default();
         }
         ObstacleKind::SecondaryLost => "bring one of its two hosts back",
         ObstacleKind::NoLease => "wait: its host confirms the protection within a second, if it has a quorum",
         ObstacleKind::NoQuorum => "add a third node, or a witness: `pollux cluster token --node NAME --witness`",
-        ObstacleKind::Suspended(HaSuspension::Shutdown) => "end the shutdown: `pollux cluster start`",
-        ObstacleKind::Suspended(HaSuspension::Paused(_)) => "end the pause: `pollux cluster resume-healing`",
         ObstacleKind::Suspended(HaSuspension::Storm { .. }) => {
             "check the hosts; if they are really off: `pollux cluster resume-healing --despite-storm 30m`"
         }
-        ObstacleKind::Placement(None | Some(PlacementBlockerKind::Witness)) => "add a host",
-        ObstacleKind::Placement(Some(PlacementBlockerKind::Peer)) => "bring that host back",
-        ObstacleKind::Placement(Some(PlacementBlockerKind::Drain)) => "end that drain when the maintenance is over",
-        ObstacleKind::Placement(Some(PlacementBlockerKind::Memory)) => {
-            "free memory on another host, or disable the protection of less important VMs: `pollux vm protect NAME none`"
-        }
-        ObstacleKind::Placement(Some(
-            PlacementBlockerKind::Affinity
-            | PlacementBlockerKind::Label
-            | PlacementBlockerKind::Apart
-            | PlacementBlockerKind::Together,
-        )) => "change the affinity rules (`pollux vm place`), or add a host that they allow",
-        ObstacleKind::Placement(Some(_)) => "fix that on the host; `pollux vm why NAME` shows what each host lacks",
+        ObstacleKind::Suspended(_) => "end the shutdown: `pollux cluster start`",
+        ObstacleKind::Placement(blocker) => match blocker.map(|(_, kind)| kind) {
+            None | Some(PlacementBlockerKind::Witness) => "add a host",
+            Some(PlacementBlockerKind::Peer) => "bring that host back",
+            Some(PlacementBlockerKind::Memory) => {
+                "free memory on another host, or disable the protection of less important VMs: \
+                 `pollux vm protect NAME none`"
+            }
+            Some(
+                PlacementBlockerKind::Affinity
+                | PlacementBlockerKind::Label
+                | PlacementBlockerKind::Apart
+                | PlacementBlockerKind::Together,
+            ) => "change the affinity rules (`pollux vm place NAME`), or add a host that they allow",
+            Some(_) => "fix that on the host; `pollux vm why NAME` shows what each host lacks",
+        },
     };
-    remedy.to_owned()
+    advice.to_owned()
 }
 
-fn volume_remedy(state: &ClusterState, volume: &Volume) -> String {
+fn volume_advice(state: &ClusterState, volume: &Volume) -> String {
     let name = &volume.name;
-    let nodes: BTreeSet<_> = volume.replicas.keys().map(|id| state.node_of_replica(volume, *id)).collect();
-    let count = state.replica_count(volume);
-    if nodes.len() > 1 || nodes.contains(&None) {
-        format!("see `pollux volume show {name}` for the state of its replicas; one that works again resyncs by itself")
-    } else if count < INITIAL_REPLICAS_MAX {
-        format!("give it a replica on another host: `pollux volume set {name} --replicas {}`", count + 1)
-    } else {
+    if state.is_on_one_host(volume) {
         format!("move one of its replicas to another host: `pollux volume move {name} --from NODE:POOL --to NODE:POOL`")
+    } else {
+        format!("see `pollux volume show {name}` for the state of its replicas; one that works again resyncs by itself")
     }
 }

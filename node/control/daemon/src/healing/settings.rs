@@ -12,7 +12,10 @@ use pollux_state::{
     volume::Volume,
 };
 
-use crate::services::HealingService;
+use crate::{
+    services::HealingService,
+    vms::spec_conversions::{protection_from_api, protection_to_api},
+};
 
 pub(crate) fn view(state: &ClusterState, now: UnixMs) -> ClusterSettingsView {
     let rebuild_after_s = state.settings.rebuild_after_ms().map(|ms| ms / 1000);
@@ -21,6 +24,8 @@ pub(crate) fn view(state: &ClusterState, now: UnixMs) -> ClusterSettingsView {
         rebuild_after_s,
         auto_balance: state.settings.auto_balance,
         default_pool: state.settings.default_pool.clone(),
+        default_protection: protection_to_api(state.settings.default_protection()),
+        memory_overcommit_percent: Some(state.settings.memory_overcommit_percent()),
         healing: pause_view(state.ha_overrides, now),
         channels: state.notifications.channels.keys().cloned().collect(),
     }
@@ -74,8 +79,14 @@ impl HealingService {
         if let Some(name) = request.default_pool {
             commands.push(Command::SetDefaultPool { name: Some(name).filter(|name| !name.is_empty()) });
         }
+        if let Some(protection) = request.default_protection {
+            commands.push(Command::SetDefaultProtection { protection: protection_from_api(protection) });
+        }
+        if let Some(percent) = request.memory_overcommit_percent {
+            commands.push(Command::SetMemoryOvercommit { percent });
+        }
         // A refusal of one setting must leave the others as they are.
-        self.cluster.dry_run(&state, &commands)?;
+        self.check_safe(&state, &self.cluster.dry_run(&state, &commands)?).await?;
         for command in commands {
             self.cluster.propose(command).await?;
         }

@@ -11,10 +11,12 @@ use pollux_healing::{
 use pollux_state::{
     ClusterState,
     feature_level::HEALING_SINCE,
-    id::{NodeId, VmId, VolumeId},
+    id::{VmId, VolumeId},
     operation::{Operation, OperationKind},
-    placement::{RackRisk, Rehearsal},
+    placement::{Obstacle, ObstacleKind, RackRisk, Rehearsal},
+    vm::Vm,
     volume::Volume,
+    volume_copies::Copies,
 };
 
 use crate::name_list_format::format_names;
@@ -179,38 +181,76 @@ pub(crate) fn racks(state: &ClusterState, rehearsal: &Rehearsal) -> Vec<RackView
     views.collect()
 }
 
-/// Risks that the cluster does not remove by itself.
-pub(crate) fn notes(state: &ClusterState, down: &BTreeSet<NodeId>) -> Vec<String> {
-    single_copy_snapshots_note(state, down).into_iter().collect()
-}
-
-/// Names the mirrored volumes with a snapshot that has only one usable copy.
-fn single_copy_snapshots_note(state: &ClusterState, down: &BTreeSet<NodeId>) -> Option<String> {
-    // Counts the in-sync replicas on hosts that are up.
-    let copies = |volume: &Volume| {
-        let nodes = volume.in_sync.iter().filter_map(|id| state.node_of_replica(volume, *id));
-        nodes.filter(|node| !down.contains(node)).count()
-    };
-
-    let mut exposed = BTreeSet::new();
-    for volume in state.volumes.values() {
-        // A snapshot is a volume too. One copy is worth a note only if the original has more, so that the user expects
-        // redundancy.
-        if let Some(snapshot) = &volume.snapshot
-            && let Some(original) = state.volumes.get(&snapshot.source_volume)
-            && copies(volume) == 1
-            && copies(original) > 1
-        {
-            exposed.insert(original.name.as_str());
+/// The losses of racks that the cluster could survive, and that protected VMs would not. A rack with the quorum or with
+/// too many hosts is only a note: no change to a VM helps there.
+pub(crate) fn rack_problems(state: &ClusterState, rehearsal: &Rehearsal) -> Vec<Problem> {
+    let reported = rehearsal.exposed_vms();
+    let is_survivable = |risks: &[RackRisk]| !risks.contains(&RackRisk::Quorum) && !risks.contains(&RackRisk::Storm);
+    let mut groups = BTreeMap::<(&str, &str), (String, Vec<&str>)>::new();
+    for (rack, risks) in rehearsal.racks.iter().filter(|(_, risks)| is_survivable(risks)) {
+        for risk in risks {
+            let RackRisk::Vms(vms) = risk else { continue };
+            for (id, obstacle) in vms.iter().filter(|(id, _)| !reported.contains(id)) {
+                let Some(vm) = state.vms.get(id).filter(|vm| crate::visibility::vm(vm)) else { continue };
+                let todo = || rack_remedy(state, vm, obstacle);
+                groups.entry((rack, &obstacle.message)).or_insert_with(|| (todo(), Vec::new())).1.push(&vm.spec.name);
+            }
         }
     }
-    if exposed.is_empty() {
-        return None;
+
+    let problems = groups.into_iter().map(|((rack, reason), (todo, vms))| {
+        let what = format!("if rack {rack} is lost, {} cannot run: {reason}", format_names("VM", vms.iter().copied()));
+        Problem::new(ProblemCode::NoRestartTarget, what, todo).vms(vms)
+    });
+    problems.collect()
+}
+
+fn rack_remedy(state: &ClusterState, vm: &Vm, obstacle: &Obstacle) -> String {
+    if let ObstacleKind::Volume(id) = obstacle.kind
+        && let Some(Volume { name, .. }) = state.volumes.get(&id)
+    {
+        return format!("move a replica to another rack: `pollux volume move {name} --from NODE:POOL --to NODE:POOL`");
+    }
+    if obstacle.kind == ObstacleKind::SecondaryLost {
+        return format!(
+            "choose a secondary in another rack: `pollux vm protect {} lockstep --secondary NODE`",
+            vm.spec.name
+        );
+    }
+    super::rehearsal::remedy(state, obstacle)
+}
+
+/// Risks that the cluster does not remove by itself.
+pub(crate) fn notes(state: &ClusterState) -> Vec<String> {
+    let mut volumes = BTreeSet::new();
+    let mut with_snapshots = BTreeSet::new();
+    // With one host, everything has one copy, and the status says so anyway.
+    for volume in
+        state.volumes.values().filter(|volume| state.hosts().count() > 1 && state.copies(volume) == Copies::One)
+    {
+        match volume.snapshot.as_ref().and_then(|snapshot| state.volumes.get(&snapshot.source_volume)) {
+            Some(original) if state.copies(original) == Copies::Redundant => {
+                with_snapshots.insert(original.name.as_str())
+            }
+            None if state.is_on_one_host(volume) => volumes.insert(volume.name.as_str()),
+            // The note or the problem of its original covers a snapshot, and a degraded volume is a problem.
+            Some(_) | None => continue,
+        };
     }
 
-    let volumes = format_names("volume", exposed);
-    Some(format!(
-        "snapshots of {volumes} have only one copy, because snapshots are not rebuilt. Export those that matter \
-         (`pollux volume export`), or take new ones"
-    ))
+    let mut notes = Vec::new();
+    if !volumes.is_empty() {
+        notes.push(format!(
+            "{} would be lost with one host; `pollux volume set NAME --replicas 2` adds a copy",
+            format_names("volume", volumes)
+        ));
+    }
+    if !with_snapshots.is_empty() {
+        notes.push(format!(
+            "snapshots of {} have only one copy, because snapshots are not rebuilt. Export those that matter \
+             (`pollux volume export`), or take new ones",
+            format_names("volume", with_snapshots)
+        ));
+    }
+    notes
 }

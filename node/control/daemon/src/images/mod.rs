@@ -52,6 +52,8 @@ impl ImageService {
             _ => return Err(ApiError::invalid("name either a volume or a VM")),
         };
 
+        check_not_private(&state, &request, &volumes)?;
+
         let mut commands = Vec::new();
         if vm.is_some() {
             // The guest's fstab may name its disks by their serial numbers, which clones inherit once they are
@@ -141,6 +143,24 @@ impl ImageService {
         }
         Ok(())
     }
+}
+
+/// Refuses to publish a team's data unasked: every user can clone every image. A team may publish its own.
+fn check_not_private(state: &ClusterState, request: &AddImage, disks: &[AttachedDisk]) -> Result<(), ApiError> {
+    let mut volumes = disks.iter().filter_map(|disk| state.volumes.get(&disk.volume));
+    let Some(tag) = volumes.find_map(|volume| state.team_tag(state.tags_of(volume))) else { return Ok(()) };
+    if caller::current().is_some_and(|user| user.tags.contains(tag)) {
+        return Ok(());
+    }
+
+    let (kind, name) = match (&request.vm, &request.volume) {
+        (Some(vm), _) => ("VM", vm.as_str()),
+        (None, volume) => ("volume", volume.as_deref().unwrap_or_default()),
+    };
+    let message = format!("{kind} {name} belongs to the team with the tag {tag}, and every team can clone an image");
+    let hint =
+        format!("nothing was changed; if it has no secrets, remove the tag with `pollux {} set`", kind.to_lowercase());
+    Err(ApiError::new(ErrorCode::FailedPrecondition, message).hint(hint))
 }
 
 /// The command that turns these volumes, of this VM if any, into the image of `request`.

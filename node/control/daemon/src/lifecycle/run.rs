@@ -251,7 +251,11 @@ impl RunningDaemon {
     /// Counts events for the metrics, samples the resource usage, and watches for stalls of the async runtime.
     async fn monitor(&self) {
         let monitoring = &self.daemon.monitoring;
-        let sampled = join(supervise(|| usage::watch(monitoring)), supervise(|| history::save_regularly(monitoring)));
+        let sampled = futures::future::join3(
+            supervise(|| usage::watch(monitoring)),
+            supervise(|| history::save_regularly(monitoring)),
+            supervise(|| crate::monitoring::disk_pauses::watch(monitoring)),
+        );
         let counted = join(supervise(|| metrics_collector::count_events(monitoring)), sampled);
         // A task of its own, so that it runs on the workers that it watches.
         let stalls = TaskTracker::new()

@@ -125,6 +125,7 @@ impl ClusterReports {
             reported,
             problems::suspension_problem(&state, &down, cluster.wall.now()).into_iter().collect(),
             rehearsal::problems(&state, &rehearsal, crate::visibility::vm),
+            healing::rack_problems(&state, &rehearsal),
         ];
         let found: Vec<Problem> = found.into_iter().flatten().chain(crate::notifications::problems(&state)).collect();
 
@@ -154,7 +155,7 @@ impl ClusterReports {
             unprotected: unprotected(state.vms.values(), pollux_stamps::host_ms()),
             healing: planned.tasks,
             racks: healing::racks(&state, &rehearsal),
-            notes: healing::notes(&state, &down),
+            notes: healing::notes(&state),
             transfers: storage::transfers::durable_job::running_transfers(&state),
         };
         (crate::visibility::restrict_status(&state, &down, view), rehearsal)

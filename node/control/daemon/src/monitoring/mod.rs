@@ -1,6 +1,7 @@
 //! Resource usage and cluster problems.
 
 mod cluster_status;
+pub(crate) mod disk_pauses;
 pub(crate) mod history;
 pub(crate) mod metrics_collector;
 pub(crate) mod panics;

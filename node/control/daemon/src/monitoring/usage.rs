@@ -44,12 +44,15 @@ pub(crate) async fn watch(service: &MonitoringService) {
     }
 }
 
-/// The guests that this node runs, each with its vCPU count. Standbys are excluded.
+/// The guests that this node runs, each with its vCPU count. Standbys are excluded, and so is a guest that a disk
+/// error has paused: its charts show a gap, where zeros would look idle.
 async fn guests(service: &MonitoringService, state: &ClusterState) -> BTreeMap<VmId, (GuestResourceUsage, u32)> {
     let mut guests = BTreeMap::new();
     let Some(vms) = service.local.vms() else { return guests };
     for vm in state.vms_owned_by(service.cluster.identity.node()).collect::<Vec<_>>() {
-        if let Some(used) = vms.usage(vm.id).await {
+        if vms.stalled_volumes(vm.id).is_empty()
+            && let Some(used) = vms.usage(vm.id).await
+        {
             guests.insert(vm.id, (used, vm.spec.vcpus));
         }
     }

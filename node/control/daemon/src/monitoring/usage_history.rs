@@ -140,6 +140,7 @@ fn counter_delta(then: &GuestResourceUsage, now: &GuestResourceUsage) -> GuestRe
             total_latency: now.disks.total_latency.saturating_sub(then.disks.total_latency),
             replica_latency: now.disks.replica_latency.saturating_sub(then.disks.replica_latency),
             link_latency: now.disks.link_latency.saturating_sub(then.disks.link_latency),
+            limit_latency: now.disks.limit_latency.saturating_sub(then.disks.limit_latency),
         },
         received_bytes: now.received_bytes.saturating_sub(then.received_bytes),
         sent_bytes: now.sent_bytes.saturating_sub(then.sent_bytes),
@@ -159,6 +160,7 @@ fn rates(delta: &GuestResourceUsage, time: Duration) -> ResourceUsageSample {
         wait_us: per_request_us(delta.disks.total_latency),
         replica_wait_us: per_request_us(delta.disks.replica_latency).unwrap_or(0),
         link_wait_us: per_request_us(delta.disks.link_latency).unwrap_or(0),
+        limit_wait_us: per_request_us(delta.disks.limit_latency).unwrap_or(0),
         received_bytes_per_s: per_s(delta.received_bytes),
         sent_bytes_per_s: per_s(delta.sent_bytes),
         ..ResourceUsageSample::default()
@@ -190,6 +192,7 @@ mod tests {
             total_latency,
             replica_latency: total_latency / 2,
             link_latency: total_latency / 3,
+            limit_latency: Duration::ZERO,
         };
         let cpu_time = Duration::from_secs(1) * units;
         let used = GuestResourceUsage {

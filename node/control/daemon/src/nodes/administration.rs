@@ -64,7 +64,10 @@ impl NodeService {
 
     pub(crate) async fn label_node(&self, name: &str, request: SetNodeLabelsRequest) -> Result<NodeView, ApiError> {
         let node = find_node(&*self.cluster.current_state().await, name)?.id;
-        self.cluster.propose(Command::LabelNode { node, labels: request.labels.into_iter().collect() }).await?;
+        self.vms
+            .healing
+            .propose_if_safe(Command::LabelNode { node, labels: request.labels.into_iter().collect() })
+            .await?;
         self.node(name).await
     }
 

@@ -63,6 +63,9 @@ impl NodeService {
             self.clear_lost_node(&state, node.id, lost, &command, &mut view)
                 .await
                 .map_err(|error| with_released_vms(&view, error))?;
+        } else if let Ok(removed) = self.cluster.dry_run(&state, [&command]) {
+            // A lost node protects nothing any more. If the dry run is refused, the leader gives the better reason.
+            self.vms.healing.check_safe(&state, &removed).await?;
         }
 
         // The report names the VMs that get a new home, and the volumes that lose a replica.

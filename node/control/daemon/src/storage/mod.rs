@@ -180,8 +180,7 @@ impl VolumeService {
             version: volume.set_version,
             bandwidth: request.bandwidth,
         };
-        let (id, _) = self.cluster.propose(command.into()).await?;
-        Ok(id)
+        self.healing.propose_if_safe(command.into()).await
     }
 
     pub(crate) async fn add_replica(&self, name: &str, request: AddReplica) -> Result<VolumeView, ApiError> {
@@ -198,7 +197,7 @@ impl VolumeService {
         let volume = find_volume(&state, name)?;
         let replica = find_replica(&state, volume, place)?;
         let command = VolumeCommand::RemoveReplica { volume: volume.id, replica, version: volume.set_version };
-        self.cluster.propose(command.into()).await?;
+        self.healing.propose_if_safe(command.into()).await?;
         self.volume(name).await
     }
 

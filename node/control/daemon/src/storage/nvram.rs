@@ -181,7 +181,10 @@ impl VolumeService {
         }
 
         let creations: Vec<Command> = nvram.iter().map(PlannedNvramVolume::create).collect();
-        let state = self.cluster.dry_run(state, &creations)?;
+        let mut state = self.cluster.dry_run(state, &creations)?;
+        for volume in nvram {
+            state = self.simulate_wanted_replicas(&state, &volume.name, &volume.replicas)?;
+        }
         let disks = nvram.iter().filter_map(|volume| volume.disk_in(&state)).collect();
         self.cluster.dry_run(&state, [&command(disks)])
     }

@@ -68,6 +68,17 @@ impl PoolChoice {
     }
 }
 
+impl NewReplicas {
+    /// The command that records the replicas that `volume` cannot have yet, if any.
+    fn want_command(&self, state: &ClusterState, volume: VolumeId) -> Option<Command> {
+        if self.wanted <= self.pools.len() || state.level < WANTED_REPLICAS_SINCE {
+            return None;
+        }
+        let count = u8::try_from(self.wanted).unwrap_or(u8::MAX);
+        Some(VolumeCommand::WantReplicas { volume, count }.into())
+    }
+}
+
 impl VolumeService {
     /// The replicas in the pools that a request names, or else in the default ones for a VM on `node`.
     pub(crate) async fn new_replicas(
@@ -90,11 +101,19 @@ impl VolumeService {
 
     /// Has self-healing add the replicas that a volume could not get when it was created.
     pub(crate) async fn want_replicas(&self, volume: VolumeId, replicas: &NewReplicas) -> Result<(), ApiError> {
-        if replicas.wanted <= replicas.pools.len() || self.cluster.applied().level < WANTED_REPLICAS_SINCE {
-            return Ok(());
-        }
-        let count = u8::try_from(replicas.wanted).unwrap_or(u8::MAX);
-        self.cluster.propose(VolumeCommand::WantReplicas { volume, count }.into()).await.map(drop)
+        let Some(command) = replicas.want_command(&self.cluster.applied(), volume) else { return Ok(()) };
+        self.cluster.propose(command).await.map(drop)
+    }
+
+    /// The same in a dry run, for the new volume of this name.
+    pub(crate) fn simulate_wanted_replicas(
+        &self,
+        state: &ClusterState,
+        name: &str,
+        replicas: &NewReplicas,
+    ) -> Result<ClusterState, ApiError> {
+        let command = state.volume_named(name).and_then(|volume| replicas.want_command(state, volume.id));
+        self.cluster.dry_run(state, &command)
     }
 
     /// The command that creates a stand-in for the boot disk in a dry run.

@@ -25,7 +25,7 @@ impl VmService {
 
         let attach =
             VolumeCommand::AttachVolume { vm: vm.id, volume: volume.id, expect: volume.generation, boot: request.boot };
-        self.cluster.propose(attach.into()).await?;
+        self.healing.propose_if_safe(attach.into()).await?;
         self.volumes.volume(name).await
     }
 

@@ -1,20 +1,21 @@
 //! VM creation. A request is fully validated before anything is created.
 
 use pollux_api::{
-    ApiError, Blocker, CreateVm, ErrorCode, Firmware, SetVmAffinity, SetVmProtectionRequest, VmLimits,
-    VmPlacementPriority, VmView,
+    ApiError, Blocker, CreateVm, ErrorCode, Firmware, SetVmAffinity, VmLimits, VmPlacementPriority, VmView,
 };
+use pollux_http::protection_override::allows_unprotected;
 use pollux_state::{
     ClusterState, Command, VmCommand,
     feature_level::{HARDWARE_VERSIONS_SINCE, HOTPLUG_SINCE, LARGE_GUESTS_SINCE},
     id::NodeId,
     placement::{VmScheduler, VmToPlace},
-    vm::{AffinityRules, AttachedDisk, DesiredVmState, VmSpec},
+    vm::{AffinityRules, AttachedDisk, DesiredVmState, LockstepPolicy, Protection, VmSpec},
 };
 
 use crate::{
     api_errors::refusal_error,
     cluster_handle::DownNodes,
+    healing::protection_check::check_exposed,
     host_paths::check_host_paths,
     name_lookup::{find_schedulable_host, find_vm},
     nodes::cluster_shutdown,
@@ -29,7 +30,8 @@ use crate::{
         migration_preflight::{self, TARGETS_MAX},
         scheduling,
         spec_conversions::{
-            boot_order_from_api, buses_from_api, limits_to_api, priority_to_api, protection_from_api, spec_from_api,
+            boot_order_from_api, buses_from_api, limits_to_api, priority_to_api, protection_from_api,
+            protection_to_api, spec_from_api,
         },
     },
 };
@@ -99,6 +101,12 @@ impl ValidatedNewVm {
     }
 }
 
+/// The protection of such a VM if its user names none: the cluster's default, if its nodes and volumes allow that.
+pub(crate) fn default_protection(state: &ClusterState, spec: &VmSpec) -> Protection {
+    let protection = state.settings.default_protection();
+    if state.check_protection(spec, protection).is_ok() { protection } else { Protection::None }
+}
+
 /// Refuses a VM with nothing to boot from, or with a kernel that the caller may not name.
 fn check_boot_source(request: &CreateVm) -> Result<(), ApiError> {
     // The daemon can read any file of its host, so a remote user must be an admin to name one.
@@ -140,7 +148,7 @@ impl VmService {
 
         let desired = if request.start { DesiredVmState::Running } else { DesiredVmState::Stopped { force: false } };
         let name = request.name.clone();
-        let protection = request.protection;
+        let named_protection = request.protection.map(protection_from_api);
         let down = self.cluster.down_nodes().await;
 
         let uefi = request.firmware() == Firmware::Uefi;
@@ -156,9 +164,9 @@ impl VmService {
 
         let full_spec = with_nvram(&spec, missing);
         full_spec.validate().map_err(|refusal| refusal_error(&refusal))?;
-        state
-            .check_protection(&full_spec, protection_from_api(protection))
-            .map_err(|refusal| refusal_error(&refusal))?;
+        if let Some(protection) = named_protection {
+            state.check_protection(&full_spec, protection).map_err(|refusal| refusal_error(&refusal))?;
+        }
 
         let guest = VmToPlace { id: None, spec: &full_spec, placement: &placement };
         let home = match wanted {
@@ -176,9 +184,32 @@ impl VmService {
         // Separate entries set these after the creation, so the simulation lacks them.
         if let Some(vm) = result.vms.get_mut(&result.last_vm_id) {
             vm.placement = placement;
-            vm.protection = protection_from_api(protection);
         }
-        Ok(ValidatedNewVm { spec, nvram, home, desired, affinity, protection, result })
+        let protection = named_protection.unwrap_or_else(|| default_protection(state, &full_spec));
+        let protection = self.protect_simulated(state, &mut result, protection, named_protection.is_some()).await?;
+        Ok(ValidatedNewVm { spec, nvram, home, desired, affinity, protection: protection_to_api(protection), result })
+    }
+
+    /// Gives the new VM of `after` its protection, and refuses it if it exposes itself or another VM. A protection that
+    /// nobody has named is dropped instead, if that helps. Returns the protection.
+    async fn protect_simulated(
+        &self,
+        before: &ClusterState,
+        after: &mut ClusterState,
+        mut protection: Protection,
+        is_named: bool,
+    ) -> Result<Protection, ApiError> {
+        loop {
+            if let Some(vm) = after.vms.get_mut(&after.last_vm_id) {
+                vm.protection = protection;
+            }
+            let exposed = self.healing.exposed_by(before, after).await?;
+            let is_settled = is_named || protection == Protection::None || allows_unprotected() == Some(true);
+            if exposed.is_empty() || is_settled {
+                return check_exposed(after, &exposed).map(|()| protection);
+            }
+            protection = Protection::None;
+        }
     }
 
     /// The blockers of the VM's start: prerequisites that its node lacks now, and a shutdown. `None`: it should not
@@ -247,12 +278,16 @@ impl VmService {
         if protection == pollux_api::Protection::None {
             return self.vm_view_by_name(name).await;
         }
-        let request = SetVmProtectionRequest { protection, ..SetVmProtectionRequest::default() };
-        self.set_protection(name, request).await.map_err(|mut error| {
+        // It gets lockstep even if no node has room for a pair now, whether or not it has started already.
+        let vm = find_vm(&self.cluster.applied(), name)?.id;
+        let policy = LockstepPolicy::default();
+        let protect = VmCommand::SetProtection { vm, protection: protection_from_api(protection), policy };
+        self.cluster.propose(protect.into()).await.map_err(|mut error| {
             error.message = format!("VM {name} was created, but is not protected: {}", error.message);
             let kind = if protection == pollux_api::Protection::Restart { "restart" } else { "lockstep" };
             error.vm(name).hint(format!("try again with `pollux vm protect {name} {kind}`"))
-        })
+        })?;
+        self.vm_view_by_name(name).await
     }
 
     /// Chooses the home if the request names none. Another node replaces the local one only if it confirms that it can

@@ -2,8 +2,8 @@
 
 use pollux_api::{ApiError, ErrorCode, PlanDevices, VmPlan};
 use pollux_state::{
-    ClusterState, Command, Proposal, VolumeCommand,
-    id::{Owner, VolumeId},
+    ClusterState, Command, VolumeCommand,
+    id::VolumeId,
     limits::CDROM_DRIVES,
     vm::{HotpluggableDevice, Vm},
     volume::Volume,
@@ -16,7 +16,7 @@ use crate::{
     services::VmService,
     storage::find_volume,
     vms::{
-        hotplug::{check_nic_on_hosts, device_command, uses_hotplug},
+        hotplug::{check_nic_on_hosts, device_command, device_proposal, owner_incarnation, uses_hotplug},
         nic_conversions::parse_mac,
         revisions_and_dry_runs::{definition, plan, setting_changes},
     },
@@ -33,13 +33,8 @@ impl VmService {
             check_nic_on_hosts(&self.peers, &before, vm, nic).await?;
         }
 
-        let mut dry_run = DeviceDryRun {
-            cluster: &self.cluster,
-            before: &before,
-            after: ClusterState::clone(&before),
-            name,
-            owner: vm.phase.owner(),
-        };
+        let mut dry_run =
+            DeviceDryRun { cluster: &self.cluster, before: &before, after: ClusterState::clone(&before), name };
         // Each removal precedes the addition of its kind, which may need the freed slot.
         if let Some(mac) = &request.remove_nic {
             dry_run.unplug(find_nic(dry_run.vm()?, mac)?)?;
@@ -63,6 +58,8 @@ impl VmService {
             dry_run.insert_new()?;
         }
 
+        self.healing.check_safe(&before, &dry_run.after).await?;
+
         let old = definition(&before, vm);
         let mut plan = plan(&before, &dry_run.after, name)?;
         // The new ISO has no volume yet, so the simulated state lacks it.
@@ -78,7 +75,6 @@ struct DeviceDryRun<'a> {
     before: &'a ClusterState,
     after: ClusterState,
     name: &'a str,
-    owner: Option<Owner>,
 }
 
 impl DeviceDryRun<'_> {
@@ -96,8 +92,8 @@ impl DeviceDryRun<'_> {
     }
 
     fn hotplug(&mut self, device: HotpluggableDevice, add: bool) -> Result<(), ApiError> {
-        let incarnation = self.owner.map(|owner| owner.incarnation).unwrap_or_default();
-        self.apply(device_command(self.vm()?, incarnation, device, add))
+        let vm = self.vm()?;
+        self.apply(device_command(vm, owner_incarnation(vm), device, add))
     }
 
     fn detach(&mut self, name: &str) -> Result<(), ApiError> {
@@ -133,11 +129,9 @@ impl DeviceDryRun<'_> {
     }
 
     fn apply(&mut self, command: Command) -> Result<(), ApiError> {
-        let local = self.cluster.proposal(command);
-        // Only the owner may commit hotplug, so each command is applied as its proposal.
-        let proposer = self.owner.map_or(local.proposer, |owner| owner.node);
+        let proposal = device_proposal(self.cluster, self.vm()?, command);
         // The entry is never in the log, so 0 stands in for its index.
-        let outcome = self.after.apply(0, &Proposal { proposer, ..local }).outcome;
+        let outcome = self.after.apply(0, &proposal).outcome;
 
         let Err(refusal) = outcome.into_result() else { return Ok(()) };
         let error = refusal_error(&refusal).vm(self.name);

@@ -9,7 +9,7 @@ use pollux_api::{ApiError, Blocker, ErrorCode, ErrorKind};
 use pollux_failpoints::injected_panics::PanicPoint;
 use pollux_http::caller::inherit_caller;
 use pollux_state::{
-    ClusterState, Command, VmCommand,
+    ClusterState, Command, Proposal, VmCommand,
     feature_level::HOTPLUG_SINCE,
     id::{Incarnation, NodeId, VmId},
     vm::{HotpluggableDevice, Nic, Vm, VmSpec},
@@ -38,6 +38,9 @@ impl VmService {
         action: HotplugAction,
     ) -> Result<(), ApiError> {
         let about_vm = |error: ApiError| error.vm(&vm.spec.name);
+        if action == HotplugAction::Add {
+            self.check_device_safe(vm, device.clone()).await?;
+        }
         // Only the owner can change a running guest, so it commits the change too. A stopped VM needs only the entry.
         if let Some(owner) = vm.phase.owner() {
             let index = self.peers.hotplug(owner.node, vm.id, device, action).await.map_err(about_vm)?;
@@ -48,6 +51,24 @@ impl VmService {
         }
         Ok(())
     }
+
+    /// Refuses a new device that exposes a protected VM. Other refusals are left to the owner, which knows more.
+    async fn check_device_safe(&self, vm: &Vm, device: HotpluggableDevice) -> Result<(), ApiError> {
+        let before = self.cluster.applied();
+        let mut after = ClusterState::clone(&before);
+        after.apply(0, &device_proposal(&self.cluster, vm, device_command(vm, owner_incarnation(vm), device, true)));
+        self.healing.check_safe(&before, &after).await
+    }
+}
+
+/// A command for a dry run, as the VM's owner would propose it: only that may commit hotplug.
+pub(crate) fn device_proposal(cluster: &ClusterHandle, vm: &Vm, command: Command) -> Proposal {
+    let local = cluster.proposal(command);
+    Proposal { proposer: vm.phase.owner().map_or(local.proposer, |owner| owner.node), ..local }
+}
+
+pub(crate) fn owner_incarnation(vm: &Vm) -> Incarnation {
+    vm.phase.owner().map(|owner| owner.incarnation).unwrap_or_default()
 }
 
 /// True if this VM's devices are changed by hotplug.

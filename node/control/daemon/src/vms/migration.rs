@@ -1,13 +1,14 @@
 //! Requests to migrate a VM, their dry runs, and the override for a dead target.
 
-use pollux_api::{ApiError, MigrateVm, OperationView, Preflight, PreflightView, TakeBack, VmView};
-use pollux_state::{Command, VmCommand, operation::MigrationOptions};
+use pollux_api::{ApiError, Blocker, MigrateVm, OperationView, Preflight, PreflightView, TakeBack, VmView};
+use pollux_state::{Command, VmCommand, node::Node, operation::MigrationOptions, vm::Vm};
 
 use crate::{
     name_lookup::{find_host, find_vm},
     services::VmService,
     storage,
     views::ApiViewBuilder,
+    vms::migration_preflight::MigrationPreflightChecker,
 };
 
 impl VmService {
@@ -18,22 +19,10 @@ impl VmService {
         let MigrateVm { to, blackout_ms_max, bandwidth, allow_throttle: may_throttle, warm, storage, pool } = request;
         let to = find_host(&state, &to)?;
         let storage_options = storage::StorageMigrationOptions { storage, pool, is_automatic: false };
-        // `migrating_volumes` are the volumes whose replicas migrate with the VM.
-        let migrating_volumes = self
-            .preflight_checker(&state, &self.cluster.health().await)
-            .check_migration(vm, to, &storage_options)
-            .await?;
-
         let options = MigrationOptions { blackout_ms_max, bandwidth, may_throttle, pause_throughout: warm };
-        // With `expect`, the log refuses the migration if the VM's owner has changed since these checks.
-        let command = Command::Vm(VmCommand::BeginMigration {
-            vm: vm.id,
-            expect: vm.generation,
-            to: to.id,
-            options,
-            migrating_volumes,
-        });
-        let (id, _) = self.cluster.propose(command).await?;
+        let health = self.cluster.health().await;
+        let command = begin_command(self.preflight_checker(&state, &health), vm, to, &storage_options, options).await?;
+        let id = self.healing.propose_if_safe(command).await?;
 
         let state = self.cluster.applied();
         let operation = state.operations.get(&id).ok_or_else(|| {
@@ -58,7 +47,16 @@ impl VmService {
         let targets = match &to {
             Some(to) => {
                 let to = find_host(&state, to)?;
-                vec![checker.check_target(vm, to, &storage_options, Some(&options)).await]
+                let mut target = checker.check_target(vm, to, &storage_options, Some(&options)).await;
+                if target.fits
+                    && let Ok(command) = begin_command(checker, vm, to, &storage_options, options).await
+                    && let Ok(after) = self.cluster.dry_run(&state, [&command])
+                    && let Err(error) = self.healing.check_safe(&state, &after).await
+                {
+                    target.fits = false;
+                    target.obstacles.push(Blocker::new("protection", error.message));
+                }
+                vec![target]
             }
             None => {
                 let others = state.hosts().filter(|node| node.id != source);
@@ -82,4 +80,17 @@ impl VmService {
         self.cluster.propose(Command::Vm(VmCommand::TakeBack { vm, expect, operator: request.operator })).await?;
         self.vm_view_by_name(name).await
     }
+}
+
+/// The command that begins a migration, unless something blocks it.
+async fn begin_command(
+    checker: MigrationPreflightChecker<'_>,
+    vm: &Vm,
+    to: &Node,
+    storage_options: &storage::StorageMigrationOptions,
+    options: MigrationOptions,
+) -> Result<Command, ApiError> {
+    let migrating_volumes = checker.check_migration(vm, to, storage_options).await?;
+    // With `expect`, the log refuses the migration if the VM's owner has changed since these checks.
+    Ok(VmCommand::BeginMigration { vm: vm.id, expect: vm.generation, to: to.id, options, migrating_volumes }.into())
 }

@@ -82,6 +82,10 @@ impl MigrationPreflightChecker<'_> {
         // `to` needs no free memory if the VM stays stopped, or if it is the secondary and so has that memory already.
         let needs_no_memory = vm.phase.owner().is_none() || self.state.migration_swaps_roles(vm, to.id);
         found.extend(host_blockers.into_iter().filter(|blocker| !needs_no_memory || blocker.about != "memory"));
+        // The host knows only the memory that its guests have touched so far.
+        if !needs_no_memory && found.iter().all(|blocker| blocker.about != "memory") {
+            found.extend(scheduler_blockers(self.state, &DownNodes::new(), vm, to, &[PlacementBlockerKind::Memory]));
+        }
         if vm.pair.is_some()
             && let Err(refusal) = self.state.check_pair_share(vm, to.id)
         {
@@ -298,8 +302,7 @@ fn reject_if_blocked(
 }
 
 /// The affinity rules that migrating `vm` to `to` would violate, and a blocker if `to` is drained or a witness.
-/// Allocated but unused memory does not block a manual migration. Nor does a keep-together rule, because one of the VMs
-/// has to go first.
+/// A keep-together rule does not block a manual migration, because one of the VMs has to go first.
 fn affinity_blockers(state: &ClusterState, vm: &Vm, to: &Node) -> Vec<Blocker> {
     use PlacementBlockerKind::{Affinity, Apart, Drain, Label, Witness};
     scheduler_blockers(state, &DownNodes::new(), vm, to, &[Witness, Drain, Affinity, Label, Apart])

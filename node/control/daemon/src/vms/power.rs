@@ -54,9 +54,8 @@ impl VmService {
             crate::vms::migration_preflight::check_startable(self, &vm.spec, home.unwrap_or(vm.home)).await?;
         }
 
-        self.cluster
-            .propose(Command::Vm(VmCommand::SetDesired { vm: vm.id, desired: DesiredVmState::Running, home }))
-            .await?;
+        let start = VmCommand::SetDesired { vm: vm.id, desired: DesiredVmState::Running, home };
+        self.healing.propose_if_safe(start.into()).await?;
         self.vm_view_by_name(name).await
     }
 

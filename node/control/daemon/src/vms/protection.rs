@@ -26,14 +26,8 @@ impl VmService {
         if request.protection == pollux_api::Protection::Lockstep && vm.phase.owner().is_some() && vm.pair.is_none() {
             state.check_any_pair_fits(vm).map_err(|refusal| refusal_error(&refusal))?;
         }
-        self.set_protection(name, request).await
-    }
 
-    /// The same, even if no node has room for a pair now. A new VM gets its protection this way, whether or not it has
-    /// started already.
-    pub(super) async fn set_protection(&self, name: &str, request: SetVmProtectionRequest) -> Result<VmView, ApiError> {
-        let state = self.cluster.current_state().await;
-        let vm = find_vm(&state, name)?.id;
+        let vm = vm.id;
         let preferred_secondary =
             request.preferred_secondary.as_deref().map(|name| find_host(&state, name).map(|node| node.id));
         let preferred_secondary = preferred_secondary.transpose()?;
@@ -41,7 +35,7 @@ impl VmService {
         let SetVmProtectionRequest { max_latency_ms, max_held_back_percent, .. } = request;
         let policy =
             LockstepPolicy { max_latency_ms, max_throttle_percent: max_held_back_percent, preferred_secondary };
-        self.cluster.propose(VmCommand::SetProtection { vm, protection, policy }.into()).await?;
+        self.healing.propose_if_safe(VmCommand::SetProtection { vm, protection, policy }.into()).await?;
         // The owner ends an existing pair after this entry. The wait keeps the user's next request from racing with
         // that.
         if protection != Protection::Lockstep {

@@ -39,10 +39,8 @@ impl VmService {
     pub(crate) async fn set_vm(&self, name: &str, request: SetVm) -> Result<VmView, ApiError> {
         let state = self.cluster.current_state().await;
         let update = self.check_update(&state, find_vm(&state, name)?, request, false).await?;
-        if !update.new_nvram.is_empty() {
-            // Do not create volumes for a change that would then be rejected.
-            self.simulate_update(&state, &update)?;
-        }
+        // No volumes are created for a change that would then be rejected.
+        self.simulate_update(&state, &update).await?;
         self.commit_update(&update).await?;
         self.vm_view_by_name(&update.name).await
     }
@@ -121,7 +119,7 @@ impl VmService {
         }
 
         // Pending settings (`next_spec`) take effect now. The guest is not stopped if it could not start with them.
-        self.check_restartable(vm, vm.next_spec.as_deref().unwrap_or(&vm.spec)).await?;
+        self.check_restartable(vm, vm.next_start_spec()).await?;
         self.cluster.propose(VmCommand::Reboot { vm: vm.id, force: request.force }.into()).await?;
         self.vm_view_by_name(name).await
     }
@@ -162,7 +160,7 @@ impl VmService {
         // The daemon can read any file of its host, so a remote user must be an admin to name one.
         check_host_paths(request.kernel.iter().chain(&request.initrd))?;
         // A running VM collects changes in `next_spec` until its restart, and this change builds on them.
-        let current = vm.next_spec.as_deref().unwrap_or(&vm.spec);
+        let current = vm.next_start_spec();
         let uefi = is_uefi(current, &request);
         let tpm = has_tpm(current, &request);
         let firmware_vars = request.firmware_vars.as_deref();
@@ -194,13 +192,15 @@ impl VmService {
         Ok(ValidatedVmUpdate { vm: vm.id, name: next.name, change, disks: next.disks, new_nvram: nvram })
     }
 
-    /// The cluster state that the change would produce.
-    pub(crate) fn simulate_update(
+    /// The cluster state that the change would produce. Refuses a change that exposes a protected VM.
+    pub(crate) async fn simulate_update(
         &self,
         state: &ClusterState,
         update: &ValidatedVmUpdate,
     ) -> Result<ClusterState, ApiError> {
-        self.volumes.simulate_with_nvram(state, &update.new_nvram, |created| update.command(created))
+        let after = self.volumes.simulate_with_nvram(state, &update.new_nvram, |created| update.command(created))?;
+        self.healing.check_safe(state, &after).await?;
+        Ok(after)
     }
 
     pub(crate) async fn commit_update(&self, update: &ValidatedVmUpdate) -> Result<(), ApiError> {
@@ -237,7 +237,7 @@ impl VmService {
     /// Tells the user if a failed growth has reset the size for the VM's next start. Undoing the growth cannot tell it
     /// from a pending change to the same size.
     fn with_reset_size_hint(&self, before: &Vm, error: ApiError) -> ApiError {
-        let next_size = |vm: &Vm| vm.next_spec.as_deref().unwrap_or(&vm.spec).size();
+        let next_size = |vm: &Vm| vm.next_start_spec().size();
         let was_reset = |now: &Vm| now.spec.size() == before.spec.size() && next_size(now) != next_size(before);
         if !self.cluster.applied().vms.get(&before.id).is_some_and(was_reset) {
             return error;

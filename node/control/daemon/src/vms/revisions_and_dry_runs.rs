@@ -41,7 +41,7 @@ impl VmService {
         // A complete definition was reduced to its changes against this state, so it needs the same comparison.
         let conditional = request.revision.is_some() || (is_complete && state.level >= CONDITIONAL_CHANGES_SINCE);
         let update = self.check_update(&state, vm, settings, conditional).await?;
-        let plan = plan(&state, &self.simulate_update(&state, &update)?, &update.name)?;
+        let plan = plan(&state, &self.simulate_update(&state, &update).await?, &update.name)?;
 
         if request.dry_run {
             return Ok(VmPlan { revision: Some(before.revision), ..plan });
@@ -76,7 +76,7 @@ impl VmService {
 
 /// The definition that creates a VM like this one.
 pub(crate) fn definition(state: &ClusterState, vm: &Vm) -> VmDefinition {
-    let spec = spec_to_api(state, vm, vm.next_spec.as_deref().unwrap_or(&vm.spec));
+    let spec = spec_to_api(state, vm, vm.next_start_spec());
     // The id distinguishes a VM from a deleted one with the same settings.
     let digest = blake3::hash(json!([vm.id.0, spec]).to_string().as_bytes());
     VmDefinition { revision: digest.to_hex().chars().take(16).collect(), spec }

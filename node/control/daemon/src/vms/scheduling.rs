@@ -61,7 +61,7 @@ pub(crate) fn initial_home(
             .hint("nothing was created; relax the rules, or label a node to match them (`pollux node set`)"));
     }
 
-    // Memory may be overcommitted: that is the decision of the user who creates the VM.
+    // No host has the memory now. A VM that is created stopped needs none yet, and the log refuses any other.
     if state.hosts().any(|node| node.id == preferred) {
         return Ok(preferred);
     }
@@ -248,7 +248,7 @@ impl VmService {
         let state = self.cluster.current_state().await;
         let vm = find_vm(&state, name)?.id;
         let placement = placement(&state, request)?;
-        self.cluster.propose(VmCommand::SetAffinity { vm, placement }.into()).await?;
+        self.healing.propose_if_safe(VmCommand::SetAffinity { vm, placement }.into()).await?;
         self.vm_view_by_name(name).await
     }
 

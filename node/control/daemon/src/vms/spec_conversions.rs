@@ -16,7 +16,7 @@ use crate::{api_errors::refusal_error, vms::nic_conversions::nic_view};
 
 /// The definition of `vm` with `spec`, which is its current or its pending one.
 pub(crate) fn spec_to_api(state: &ClusterState, vm: &Vm, spec: &VmSpec) -> CreateVm {
-    let protection = protection_to_api(vm.protection);
+    let protection = Some(protection_to_api(vm.protection));
     let placement = affinity_rules(state, &vm.placement);
     CreateVm { protection, placement, ..settings_to_api(state, spec) }
 }
@@ -67,7 +67,7 @@ pub(crate) fn settings_to_api(state: &ClusterState, spec: &VmSpec) -> CreateVm {
         autostart: spec.autostart,
         // `start` and `node` only steer a creation, and are no settings of the VM.
         start: true,
-        protection: pollux_api::Protection::None,
+        protection: None,
         node: None,
         placement: SetVmAffinity::default(),
         limits: limits_to_api(spec.limits()),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use pollux_api::{ClusterSettingsView, SetClusterSettings};
+use pollux_api::{ClusterSettingsView, Protection, SetClusterSettings};
 
 use crate::{
     CliContext,
@@ -15,6 +15,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   pollux cluster set --rebuild-after 10m --balance auto
   pollux cluster set --rebuild-after off
   pollux cluster set --default-pool fast
+  pollux cluster set --memory-overcommit 1.5
 
 Choose a rebuild delay that is longer than a host's reboot: a replica that returns only needs the writes that it has \
 missed.";
@@ -32,6 +33,26 @@ pub(crate) struct ClusterSetArgs {
     /// Name of the pools that new volumes use unless --pool names others; "" for any pool.
     #[arg(long, value_name = "POOL")]
     default_pool: Option<String>,
+    /// Protection of new VMs unless --protect names one, if the cluster can provide it.
+    #[arg(long, value_enum, value_name = "KIND", ignore_case = true)]
+    default_protection: Option<DefaultProtectionArg>,
+    /// Memory that the VMs of a host may have together, as a multiple of the host's: 1 to 100.
+    #[arg(long, value_name = "RATIO", value_parser = overcommit_percent)]
+    memory_overcommit: Option<u32>,
+}
+
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+enum DefaultProtectionArg {
+    Restart,
+    None,
+}
+
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the range is checked")]
+fn overcommit_percent(text: &str) -> Result<u32, CliError> {
+    match text.trim().parse::<f64>() {
+        Ok(ratio @ 1.0..=100.0) => Ok((ratio * 100.0).round() as u32),
+        _ => Err(CliError::usage("give a ratio from 1 to 100, such as 1.5")),
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -65,8 +86,18 @@ pub(crate) async fn set(context: &CliContext, verb: &ClusterSetArgs) -> Result<(
         Some(RebuildDelay::After(delay)) => (Some(true), Some(delay.as_secs())),
     };
     let auto_balance = verb.balance.map(|mode| mode == BalanceModeArg::Auto);
-    let request =
-        SetClusterSettings { auto_rebuild, rebuild_after_s, auto_balance, default_pool: verb.default_pool.clone() };
+    let default_protection = verb.default_protection.map(|kind| match kind {
+        DefaultProtectionArg::Restart => Protection::Restart,
+        DefaultProtectionArg::None => Protection::None,
+    });
+    let request = SetClusterSettings {
+        auto_rebuild,
+        rebuild_after_s,
+        auto_balance,
+        default_pool: verb.default_pool.clone(),
+        default_protection,
+        memory_overcommit_percent: verb.memory_overcommit,
+    };
     show(context.format, &context.client.set_settings(&request).await?, text)
 }
 
@@ -77,10 +108,16 @@ pub(crate) fn text(settings: &ClusterSettingsView) -> String {
         (None, Some(until)) => format!("on; until {} however many hosts fail together", format_time(until)),
         (None, None) => "on".to_owned(),
     };
+    let ratio = settings.memory_overcommit_percent.map(|percent| (f64::from(percent) / 100.0).to_string());
     list([
         ("rebuild-after", delay.unwrap_or_else(|| "off".to_owned())),
         ("balance", if settings.auto_balance { "auto" } else { "off" }.to_owned()),
         ("default-pool", settings.default_pool.clone().unwrap_or_else(|| "none".to_owned())),
+        (
+            "default-protection",
+            if settings.default_protection == Protection::None { "none" } else { "restart" }.to_owned(),
+        ),
+        ("memory-overcommit", ratio.unwrap_or_else(|| "any".to_owned())),
         ("healing", healing),
         ("notifications", if settings.channels.is_empty() { "none".to_owned() } else { settings.channels.join(", ") }),
     ])

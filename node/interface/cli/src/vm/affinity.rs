@@ -1,7 +1,7 @@
 //! `pollux vm place`: a VM's affinity rules.
 
 use clap::Args;
-use pollux_api::{NodeView, Protection, SetVm, SetVmAffinity, VmView};
+use pollux_api::{NodeView, SetVm, SetVmAffinity, VmView};
 
 use crate::{
     CliContext,
@@ -55,11 +55,6 @@ pub(crate) struct SetVmAffinityArgs {
 pub(crate) async fn run(context: &CliContext, verb: SetVmAffinityArgs) -> Result<(), CliError> {
     let rules = SetVmAffinity::from(verb.rules);
     let nodes = context.client.nodes().await.unwrap_or_default();
-    if !allows_two_nodes(&rules, &nodes)
-        && context.client.vm(&verb.name).await.is_ok_and(|vm| vm.protection != Protection::None)
-    {
-        note(&format!("warning: the protection of VM {} needs two nodes, and these rules allow fewer", verb.name));
-    }
 
     let settings = SetVm { placement: Some(rules.clone()), ..SetVm::default() };
     let changed =
@@ -72,38 +67,6 @@ pub(crate) async fn run(context: &CliContext, verb: SetVmAffinityArgs) -> Result
     show(context.format, &vm, |vm: &VmView| {
         format!("VM {0} has new affinity rules; see the allowed nodes with `pollux vm why {0}`\n", vm.name)
     })
-}
-
-/// True if these rules leave a VM two nodes, which any protection needs.
-fn allows_two_nodes(rules: &SetVmAffinity, nodes: &[NodeView]) -> bool {
-    let is_allowed = |node: &&NodeView| {
-        let is_named = rules.nodes.is_empty() || rules.nodes.contains(&node.name);
-        !node.witness && is_named && rules.labels.iter().all(|label| node.labels.contains(label))
-    };
-    nodes.iter().filter(is_allowed).count() >= 2
-}
-
-/// Warns if a protected VM is left with fewer than two nodes once `node` has these labels.
-pub(crate) async fn warn_of_labels(context: &CliContext, node: &str, labels: &[String]) {
-    let before = context.client.nodes().await.unwrap_or_default();
-    let mut after = before.clone();
-    let mut loses_label = false;
-    for changed in after.iter_mut().filter(|candidate| candidate.name == node) {
-        loses_label |= changed.labels.iter().any(|label| !labels.contains(label));
-        changed.labels = labels.to_vec();
-    }
-    if !loses_label {
-        return;
-    }
-
-    for vm in context.client.vms().await.unwrap_or_default() {
-        let name = &vm.name;
-        let rules = &vm.placement;
-        if vm.protection != Protection::None && allows_two_nodes(rules, &before) && !allows_two_nodes(rules, &after) {
-            let reason = "its affinity rules then allow fewer than two nodes";
-            note(&format!("warning: this ends the protection of VM {name}: {reason}"));
-        }
-    }
 }
 
 /// The first label that none of the nodes has. `nodes` is empty if they could not be listed, which proves nothing.

@@ -192,6 +192,11 @@ pub(crate) async fn run(context: &CliContext, verb: CreateVmArgs) -> Result<(), 
             Err(error) => return Err(suggest_name(&context.client, &request, &[], error).await),
         }
     };
+    if request.protection.is_none() && created.protection == pollux_api::Protection::None {
+        note(&format!(
+            "VM {name} is not protected against the loss of its host; see `pollux vm protect {name} restart`"
+        ));
+    }
     let wait_limit = if must_run { Some(timeout) } else { None };
     report_created(context, &name, created, request.start, wait_limit).await
 }
@@ -361,9 +366,9 @@ mod tests {
 
     #[test]
     fn protection_comes_from_flag_or_file() {
-        assert_eq!(create("", "").unwrap().protection, Protection::None);
-        assert_eq!(create("", "protect = 'lockstep'").unwrap().protection, Protection::Lockstep);
-        assert_eq!(create("--protect none", "protect = 'lockstep'").unwrap().protection, Protection::None);
+        assert_eq!(create("", "").unwrap().protection, None);
+        assert_eq!(create("", "protect = 'lockstep'").unwrap().protection, Some(Protection::Lockstep));
+        assert_eq!(create("--protect none", "protect = 'lockstep'").unwrap().protection, Some(Protection::None));
     }
 
     #[test]

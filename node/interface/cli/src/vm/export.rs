@@ -57,7 +57,7 @@ fn legacy_definition(vm: VmView) -> CreateVm {
         watchdog: vm.watchdog,
         priority: vm.priority,
         autostart: vm.autostart,
-        protection: vm.protection,
+        protection: Some(vm.protection),
         placement: vm.placement,
         ..CreateVm::from(VmSpecFile::default())
     };

@@ -1,6 +1,7 @@
 //! `pollux vm import`: a whole VM from another hypervisor. This program reads the disks, and sends their data.
 
 mod adoption;
+mod risks;
 mod translate;
 
 use std::{
@@ -97,12 +98,15 @@ pub(crate) struct ImportVmArgs {
     /// Node that runs it.
     #[arg(long)]
     node: Option<String>,
-    /// Protection against the loss of its host [default: none].
+    /// Protection against the loss of its host [default: restart, if the cluster can provide it].
     #[arg(long, value_enum, value_name = "KIND")]
     protect: Option<ProtectionKind>,
     /// A tag, in addition to its own; repeatable, or separated by commas.
     #[arg(long = "tag", value_name = "TAG", value_delimiter = ',')]
     tags: Vec<String>,
+    /// Import it although data would be lost, the copy may be wrong, or a NIC may be in the wrong VLAN.
+    #[arg(long)]
+    accept_risks: bool,
     /// Start it afterwards.
     #[arg(long)]
     start: bool,
@@ -215,7 +219,12 @@ pub(crate) async fn run(context: &CliContext, verb: ImportVmArgs) -> Result<(), 
         });
     }
 
+    let mut risks = translated.risks;
+    // Before anything is unpacked, and again with what only the unpacked disks show.
+    risks::check(&risks, verb.accept_risks)?;
     let open = unpack_and_verify(disks, &mut request, detects_firmware).await?;
+    risks.extend(open.iter().flatten().filter_map(|disk| disk.shortfall.clone()));
+    risks::check(&risks, verb.accept_risks)?;
     let job = client.import_machine(&request).await?;
     Box::pin(send_and_follow(client, job, &open)).await?;
     show(context.format, &client.vm(&request.vm.name).await?, |vm| imported_text(vm, verb.start))

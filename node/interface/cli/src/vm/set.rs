@@ -10,13 +10,7 @@ use super::{
     setting_args::{VmSettingArgs, yes_or_no},
     view, wait,
 };
-use crate::{
-    CliContext,
-    dry_run::DryRunAndRevisionArgs,
-    exit::CliError,
-    output::show,
-    volume::redundancy_warnings::{VolumeReplicaChange, warn_of_each},
-};
+use crate::{CliContext, dry_run::DryRunAndRevisionArgs, exit::CliError, output::show};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   pollux vm set web --memory 4G --vcpus 4
@@ -167,9 +161,6 @@ async fn change(
     options: DryRunAndRevisionArgs,
     describe: impl FnOnce(&VmView) -> String,
 ) -> Result<(), CliError> {
-    if let Some(volumes) = &request.volumes {
-        warn_of_each(&context.client, |volume| volumes.contains(&volume.name), VolumeReplicaChange::Attach(name)).await;
-    }
     let changed = options.apply(context, name, request, context.client.set_vm(name, request)).await?;
     // A dry run has shown its result already.
     let Some(vm) = changed else { return Ok(()) };

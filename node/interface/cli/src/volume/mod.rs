@@ -273,7 +273,6 @@ async fn attach(context: &CliContext, verb: AttachVolumeArgs) -> Result<(), CliE
         return preview_devices(context, &vm, PlanDevices { attach: Some(name), boot, ..PlanDevices::default() }).await;
     }
 
-    redundancy_warnings::warn(client, &name, redundancy_warnings::VolumeReplicaChange::Attach(&vm)).await;
     let request = AttachVolume { vm, boot };
     let volume = match client.attach_volume(&name, &request).await {
         // Either name may be the one that does not exist.

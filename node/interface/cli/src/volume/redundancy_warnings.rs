@@ -1,8 +1,9 @@
-//! Warns before a change of replicas lowers the protection of a VM or of its data.
+//! Warns before a change of replicas leaves a volume on one host, or interrupts lockstep. The daemon refuses a change
+//! that would end the protection of a VM.
 
 use std::collections::BTreeSet;
 
-use pollux_api::{Protection, VmView, VolumeView};
+use pollux_api::{VmView, VolumeView};
 use pollux_http::client::ApiClient;
 
 use crate::output::note;
@@ -19,8 +20,6 @@ pub(crate) enum VolumeReplicaChange<'a> {
     Move(&'a str, &'a str),
     /// The replicas in this pool, or on this node, are removed.
     Remove(&'a str),
-    /// This VM gets the volume.
-    Attach(&'a str),
 }
 
 /// Prints the warning, if there is one. Errors are left to the command itself.
@@ -36,7 +35,7 @@ pub(crate) async fn warn_of_each(
 ) {
     let volumes = client.volumes().await.unwrap_or_default();
     for volume in volumes.iter().filter(|volume| is_changed(volume)) {
-        if let Some(text) = warning(client, &volumes, volume, change).await {
+        if let Some(text) = warning(volume, change) {
             note(&format!("warning: {text}"));
         }
     }
@@ -60,39 +59,17 @@ pub(crate) async fn warn_of_migration(client: &ApiClient, name: &str, to: &str) 
     }
 }
 
-async fn warning(
-    client: &ApiClient,
-    volumes: &[VolumeView],
-    volume: &VolumeView,
-    change: VolumeReplicaChange<'_>,
-) -> Option<String> {
-    let name = volume.name.as_str();
-    let vm = match change {
-        VolumeReplicaChange::Attach(vm) => Some(vm),
-        VolumeReplicaChange::Move(..) | VolumeReplicaChange::Remove(_) => volume.vm.as_deref(),
-    };
+fn warning(volume: &VolumeView, change: VolumeReplicaChange<'_>) -> Option<String> {
+    let name = &volume.name;
     let nodes_after = nodes_after_change(volume, change);
-    let first_node = nodes_after.first()?;
-    let remedy = format!("`pollux volume replica add {name} NODE:POOL` adds a replica");
-
-    if let Some(vm) = vm {
-        let protection = client.vm(vm).await.ok()?.protection;
-        let of_vm = || volumes.iter().filter(|volume| volume.vm.as_deref() == Some(vm));
-        let before: Vec<Nodes<'_>> = of_vm().map(|volume| nodes(volume, None)).collect();
-        let mut after: Vec<Nodes<'_>> =
-            of_vm().filter(|other| other.name != name).map(|other| nodes(other, None)).collect();
-        after.push(nodes_after.clone());
-        if unmet_need(protection, &before).is_none()
-            && let Some(need) = unmet_need(protection, &after)
-        {
-            return Some(format!("this ends the protection of VM {vm}: {need}; {remedy}"));
-        }
+    let last_node = nodes_after.first()?;
+    if survives_any_host(&nodes_after) || !survives_any_host(&nodes(volume, None)) {
+        return None;
     }
-
-    if !survives_any_host(&nodes_after) && survives_any_host(&nodes(volume, None)) {
-        return Some(format!("volume {name} will be on {first_node} only, and is lost with that host; {remedy}"));
-    }
-    None
+    Some(format!(
+        "volume {name} would be on {last_node} only, and is then lost with that host; \
+         `pollux volume replica add {name} NODE:POOL` adds a replica"
+    ))
 }
 
 fn survives_any_host(nodes: &Nodes<'_>) -> bool {
@@ -109,7 +86,6 @@ fn nodes_after_change<'a>(volume: &'a VolumeView, change: VolumeReplicaChange<'a
             after
         }
         VolumeReplicaChange::Remove(from) => nodes(volume, Some(from)),
-        VolumeReplicaChange::Attach(_) => nodes(volume, None),
     }
 }
 
@@ -118,36 +94,4 @@ fn nodes<'a>(volume: &'a VolumeView, without: Option<&str>) -> Nodes<'a> {
     let replicas = volume.replicas.iter();
     let kept = replicas.filter(|replica| without.is_none_or(|gone| gone != replica.place && gone != replica.node));
     kept.map(|replica| replica.node.as_str()).collect()
-}
-
-/// The requirement of this protection that is not met, if any. `volumes` has the nodes of each of the VM's volumes.
-fn unmet_need(protection: Protection, volumes: &[Nodes<'_>]) -> Option<&'static str> {
-    match protection {
-        Protection::None => None,
-        Protection::Restart => {
-            volumes.iter().any(|nodes| !survives_any_host(nodes)).then_some("a restart needs each volume on two nodes")
-        }
-        Protection::Lockstep => {
-            let local = volumes.iter().filter(|nodes| !nodes.contains(SHARED));
-            let common = local.cloned().reduce(|all, next| &all & &next)?;
-            (common.len() < 2).then_some("lockstep needs two nodes that have all of its volumes")
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn lockstep_needs_the_same_two_nodes_for_all_volumes() {
-        let holds = |second: [&str; 2]| {
-            [Protection::Restart, Protection::Lockstep]
-                .map(|kind| unmet_need(kind, &[["n1", "n2"].into(), second.into()]).is_none())
-        };
-        assert_eq!(holds(["n1", "n2"]), [true, true]);
-        assert_eq!(holds(["n2", "n3"]), [true, false]);
-        assert_eq!(holds(["n2", "n2"]), [false, false]);
-        assert_eq!(holds([SHARED, "n3"]), [true, true]);
-    }
 }

@@ -47,6 +47,7 @@ pub(super) fn volume_table(volumes: &[VolumeView]) -> String {
         let places: Vec<&str> = volume.replicas.iter().map(|replica| replica.place.as_str()).collect();
         let state = match &volume.restore {
             Some(restore) => format!("{}, {} to restore", health(volume.health), bytes(restore.missing_bytes)),
+            None if volume.has_one_copy() => format!("{}, one copy", health(volume.health)),
             None => health(volume.health).to_owned(),
         };
         [

@@ -84,7 +84,7 @@ fn roll_back(overview: &ClusterOverview, vm: &VmView, backup: &BackupView) -> We
     };
     let origin = if backup.current_vm.is_some() { "" } else { "This backup is of another VM that had the same name. " };
     let about = format!(
-        "{origin}Once all data is restored, it replaces the disks of VM {name}, which go to the recycle bin.{precondition}"
+        "{origin}Once all data is restored, it replaces the disks of VM {name}, which go to the recycle bin if their pools have room.{precondition}"
     );
 
     let request = format!("POST {}/rollback", path(backup));

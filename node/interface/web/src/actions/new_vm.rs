@@ -95,7 +95,7 @@ fn with_placement(overview: &ClusterOverview, action: WebUiAction, no_network: &
     let hosts = FormInputKind::names(Some("automatic"), overview.schedulable_hosts().map(|node| &node.name));
     let action = action
         .field_with_hint("Disk", DISK, "disk_bytes", " --disk-size ", FormInputKind::Size { unit: 1, value: None })
-        .field("If its host dies", "", "", protections(overview))
+        .field("If its host dies", "", "", protections())
         .field("Network", "vm.nics.0.bridge", " --nic ", FormInputKind::Choice(networks))
         .field(VLAN, "vm.nics.0.vlan", ",vlan=", FormInputKind::Count(None))
         .field("Host", "vm.node", " --node ", hosts);
@@ -123,16 +123,11 @@ fn systems(default: &str) -> FormInputKind {
     ])
 }
 
-/// Restart is the default once there are three nodes, and two of them have pools.
-fn protections(overview: &ClusterOverview) -> FormInputKind {
+fn protections() -> FormInputKind {
     let preset = |(kind, label, name): &(Protection, &'static str, &str)| {
-        let args = if *kind == Protection::None { String::new() } else { format!(" --protect {name}") };
-        FormPreset::new(label, args, json!({ "vm": { "protection": kind } }))
+        FormPreset::new(label, format!(" --protect {name}"), json!({ "vm": { "protection": kind } }))
     };
-    let [lockstep, restart, none] = &PROTECTIONS;
-    let outlasts_a_host = overview.pools.iter().any(|pool| pool.is_shared || pool.node != overview.pools[0].node);
-    let can_restart = overview.cluster.nodes.len() >= 3 && outlasts_a_host;
     // The first is preselected.
-    let order = if can_restart { [restart, lockstep, none] } else { [none, restart, lockstep] };
-    FormInputKind::Preset(order.map(preset).into())
+    let default = FormPreset::new("The cluster's default: restart, if it can provide that", String::new(), json!({}));
+    FormInputKind::Preset([default].into_iter().chain(PROTECTIONS.iter().map(preset)).collect())
 }

@@ -74,7 +74,9 @@ impl Session {
             }
             Request::Write { disk, range } => reply(self.write(&disk, &range, data)?),
             Request::Commit(info, files) => reply(self.commit(info, &files)?),
-            Request::Expired { job, keep, zone, now, spared } => reply(self.expired(&job, &keep, &zone, now, spared)?),
+            Request::Expired { job, keep, zone, now, new_backup, spared } => {
+                reply(self.expired(&job, &keep, &zone, now, new_backup, spared)?)
+            }
             Request::ExtendLock { until } => reply(self.extend_lock(until)?),
             Request::Delete(ids) => reply(self.repository()?.delete_backups(&backup_ids(ids))?),
             Request::DeleteDamagedSnapshots => reply(self.repository()?.delete_damaged_snapshots()?),
@@ -111,11 +113,18 @@ impl Session {
         keep: &str,
         zone: &str,
         now: UnixMs,
-        spared: Vec<u64>,
+        new_backup: u64,
+        mut spared: Vec<u64>,
     ) -> Result<Vec<u64>, WorkerError> {
         let policy: RetentionPolicy = keep.parse().map_err(invalid)?;
         let zone = time_zone(zone).map_err(invalid)?;
-        let backups = self.repository()?.catalog()?.backups;
+        let mut backups = self.repository()?.catalog()?.backups;
+        // A job of the same name, in another cluster or deleted since, may have backed up other VMs here.
+        let new = backups.iter().find(|backup| backup.metadata.id.0 == new_backup);
+        let vm = new.map(|backup| backup.metadata.vm_uuid.clone());
+        backups.retain(|backup| Some(&backup.metadata.vm_uuid) == vm.as_ref());
+        // After the clock was set back, the new backup is not the newest.
+        spared.push(new_backup);
         let expired = policy.expired(&backups, job, &zone, timestamp(now)?, &backup_ids(spared));
         Ok(expired.iter().map(|id| id.0).collect())
     }

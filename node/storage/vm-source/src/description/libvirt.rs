@@ -56,7 +56,9 @@ pub(super) fn parse(domain: &Element) -> Result<SourceVm, DescriptionError> {
         vm.skip(NETWORK_BOOT);
     }
     if !matches!(domain.attribute("id"), "" | "-1") {
-        vm.warnings.push("the description was saved while the VM was running; make sure that it is off".to_owned());
+        let risk = "the description was saved while the VM was running; a copy of a running VM is torn";
+        vm.warnings.push(risk.to_owned());
+        vm.risks.insert(risk.to_owned());
     }
     vm.check_settings(xml_settings(domain), &[&rules::RULES]);
     Ok(vm)
@@ -312,6 +314,7 @@ fn add_nic(vm: &mut SourceVm, interface: &Element) -> Result<(), DescriptionErro
         vlan: untagged.first().map(|tag| number("VLAN", tag.attribute("id"))).transpose()?,
         trunk: if trunk.is_empty() { None } else { Some(trunk.join(",")) },
         mtu: interface.child("mtu").attribute("size").parse().ok(),
+        is_port_group: !port_group.is_empty(),
         virtio: interface.child("model").attribute("type").starts_with("virtio"),
     });
     Ok(())

@@ -240,6 +240,7 @@ fn nic(vm: &mut SourceVm, value: &str) -> Result<SourceNic, DescriptionError> {
     let network = options.get("bridge").unwrap_or("user").to_owned();
     vm.note_disconnected(options.is_on("link_down"), &network);
     Ok(SourceNic {
+        is_port_group: false,
         network,
         mac,
         vlan: options.get("tag").map(|tag| number("VLAN", tag)).transpose()?,

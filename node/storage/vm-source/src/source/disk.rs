@@ -46,6 +46,8 @@ pub struct OpenDisk {
     pub image: LayeredImage,
     /// Things that its user should know before the copy.
     pub warnings: Vec<String>,
+    /// Says if it is smaller than described.
+    pub shortfall: Option<String>,
     source: Arc<DiskSource>,
 }
 
@@ -83,7 +85,7 @@ impl DiskSource {
         blocking(move || {
             source.check_backing_chain(&backing_files)?;
             let warnings = source.warnings(&image)?;
-            Ok(OpenDisk { image, warnings, source })
+            Ok(OpenDisk { shortfall: source.shortfall(&image), image, warnings, source })
         })
         .await
     }
@@ -123,6 +125,13 @@ impl DiskSource {
         Ok(())
     }
 
+    fn shortfall(&self, image: &LayeredImage) -> Option<String> {
+        let path = self.file.path.display();
+        let size = image.size();
+        let described = self.described_bytes.filter(|described| is_smaller(size, *described))?;
+        Some(format!("{path} has {size} bytes, but {described} by its description; it may be incomplete"))
+    }
+
     fn warnings(&self, image: &LayeredImage) -> Result<Vec<String>, SourceError> {
         let path = self.file.path.display();
         let mut warnings = Vec::new();
@@ -137,12 +146,7 @@ impl DiskSource {
         for file in image.referenced_files() {
             warnings.push(format!("{} is read as a part of {path}", file.path.display()));
         }
-        let size = image.size();
-        if let Some(described) = self.described_bytes
-            && is_smaller(size, described)
-        {
-            warnings.push(format!("{path} has {size} bytes, but {described} by its description; it may be incomplete"));
-        }
+        warnings.extend(self.shortfall(image));
         if image.has_internal_snapshots() {
             warnings.push(format!("not carried over: the snapshots inside {path}"));
         }

@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use pollux_cgroup::CpuWeight;
 use pollux_state::vm_limits::{CPU_WEIGHT_DEFAULT, VmLimits};
+use pollux_volume::DriveStats;
 use tokio::time::{sleep, timeout};
 
 use super::QemuGuest;
@@ -26,7 +27,47 @@ pub(super) struct WantedLimits {
     pub(super) is_boosted: bool,
 }
 
+/// QEMU adds some time to each request by itself. Less than this is not taken for a wait for the limits.
+const LIMIT_WAIT_MIN: Duration = Duration::from_millis(1);
+
+/// The time for which requests have waited for the disk limits. They wait inside QEMU, so it is the difference between
+/// the latency that QEMU has measured and that of the drives.
+#[derive(Debug, Default)]
+pub(super) struct LimitWait {
+    last: Option<(Duration, DriveStats)>,
+    total: Duration,
+}
+
+impl LimitWait {
+    /// Adds a reading of both latencies. `in_qemu` is `None` without a limit.
+    fn add(&mut self, in_qemu: Option<Duration>, drives: DriveStats) {
+        let now = in_qemu.map(|latency| (latency, drives));
+        let Some((in_qemu, (qemu_before, before))) = in_qemu.zip(std::mem::replace(&mut self.last, now)) else {
+            return;
+        };
+
+        let in_drives = drives.total_latency.saturating_sub(before.total_latency);
+        let waited = in_qemu.saturating_sub(qemu_before).saturating_sub(in_drives);
+        let requests = u32::try_from(drives.requests.saturating_sub(before.requests)).unwrap_or(u32::MAX);
+        if waited >= LIMIT_WAIT_MIN * requests {
+            self.total += waited;
+        }
+    }
+}
+
 impl QemuGuest {
+    /// The traffic of its disks, with the wait for their limits.
+    pub(super) async fn disk_traffic(&self) -> DriveStats {
+        let VmLimits { iops, disk_bytes_per_s, .. } = self.limits.borrow().limits;
+        let is_limited = iops.or(disk_bytes_per_s).is_some();
+        let in_qemu = if is_limited { self.machine.disk_latency().await.ok() } else { None };
+        let drives = self.drives.traffic();
+
+        let mut wait = self.limit_wait.lock();
+        wait.add(in_qemu, drives);
+        DriveStats { total_latency: drives.total_latency + wait.total, limit_latency: wait.total, ..drives }
+    }
+
     /// Runs until the machine ends.
     pub(in super::super) async fn enforce_limits(self: Arc<Self>) {
         let cpu = CpuWeight::open(self.cgroup.as_deref(), self.machine.child().pid());

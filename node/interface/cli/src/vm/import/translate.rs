@@ -38,6 +38,8 @@ pub(super) struct Translated {
     /// Each NIC, as the summary shows it.
     pub(super) nic_rows: Vec<String>,
     pub(super) warnings: Vec<String>,
+    /// The findings that need consent.
+    pub(super) risks: Vec<String>,
 }
 
 /// A disk of the new VM.
@@ -101,7 +103,7 @@ pub(super) fn translate(
         tpm: Some(old.tpm),
         windows,
         start: flags.start,
-        protection: flags.protect.map(Into::into).unwrap_or_default(),
+        protection: flags.protect.map(Into::into),
         node: flags.node.clone(),
         tags: old_tags.chain(flags.tags.clone()).collect(),
         notes,
@@ -121,7 +123,8 @@ pub(super) fn translate(
 
     let uuid = if flags.new_identity { None } else { old.uuid.clone() };
     let nic_rows = nics.iter().map(TranslatedNic::row).collect();
-    Ok(Translated { vm, uuid, disks, nic_rows, warnings })
+    let risks = super::risks::of_description(old, &Vec::from_iter(nics.iter().map(|nic| (&nic.old, &nic.new))));
+    Ok(Translated { vm, uuid, disks, nic_rows, warnings, risks })
 }
 
 /// The disks to import. A serial number that is invalid or not unique is dropped, and added to `lost`.

@@ -1,0 +1,147 @@
+//! The protected VMs that could not survive the loss of a host, and for which waiting would not change that (ADR 0087).
+//!
+//! This is the rehearsal, played on the state in which the cluster would settle by itself: every host is back in
+//! service, every replica is in sync, and every migration has ended.
+
+use alloc::{
+    collections::BTreeMap,
+    format,
+    string::{String, ToString},
+    vec::Vec,
+};
+
+use super::{HostFacts, VmScheduler, check_allowed_nodes, check_labels, largest_spec, uses_resources};
+use crate::{
+    ClusterState, Refusal,
+    id::{Owner, ReplicaId, VmId},
+    vm::{Protection, Vm, VmOwnershipPhase},
+    volume::{Replica, Volume},
+};
+
+impl ClusterState {
+    /// False if the changes since `before` cannot expose a VM, as with new tags. That saves the rehearsal.
+    #[must_use]
+    pub fn may_expose_vms(&self, before: &Self) -> bool {
+        let has_same_hosts = self.nodes.is_unchanged_since(&before.nodes)
+            && self.volumes.is_unchanged_since(&before.volumes)
+            && self.operations.is_unchanged_since(&before.operations)
+            && self.settings == before.settings;
+        let is_harmless =
+            |(_, [old, new]): (_, [Option<&Vm>; 2])| old.zip(new).is_some_and(|(old, new)| needs_no_more(old, new));
+        let has_protected_vms = || self.vms.values().any(|vm| vm.protection != Protection::None);
+        !(has_same_hosts && self.vms.changed_since(&before.vms).all(is_harmless)) && has_protected_vms()
+    }
+
+    /// The VMs that are exposed for good in this state, and were not `before`. Each comes with its reason.
+    #[must_use]
+    pub fn newly_exposed_vms(&self, before: &Self, facts: &HostFacts) -> BTreeMap<VmId, String> {
+        let mut exposed = self.lasting_exposure(facts);
+        if !exposed.is_empty() {
+            let already = before.lasting_exposure(facts);
+            exposed.retain(|vm, _| !already.contains_key(vm));
+        }
+        exposed
+    }
+
+    fn lasting_exposure(&self, facts: &HostFacts) -> BTreeMap<VmId, String> {
+        let settled = self.settled();
+        let mut exposed = BTreeMap::new();
+
+        let scheduler = VmScheduler::new(&settled, [].into()).with_facts(facts);
+        for host in settled.hosts() {
+            for (vm, obstacle) in scheduler.plan_failover(host.id).stays_down {
+                exposed.insert(vm, format!("if {} is lost, {}", host.name, obstacle.message));
+            }
+        }
+
+        // This covers stopped VMs too, which need no room elsewhere, and its reasons come with their remedies.
+        for vm in settled.vms.values() {
+            match settled.check_protection(vm.next_start_spec(), vm.protection) {
+                Ok(()) => {}
+                Err(Refusal::Invalid { why, .. }) => _ = exposed.insert(vm.id, why),
+                Err(refusal) => _ = exposed.insert(vm.id, refusal.to_string()),
+            }
+        }
+        exposed
+    }
+
+    /// Only the scheduler may read the result: it does not keep the invariants of a real state.
+    fn settled(&self) -> Self {
+        let mut settled = self.clone();
+        for node in self.nodes.values().filter(|node| node.drain.is_some()) {
+            settled.nodes.insert(node.id, crate::node::Node { drain: None, ..node.clone() });
+        }
+
+        for volume in self.volumes.values().filter(|volume| !is_settled(volume)) {
+            let volume = settled.settled_volume(volume);
+            settled.volumes.insert(volume.id, volume);
+        }
+
+        let destinations = VmScheduler::new(self, [].into()).destination;
+        for vm in self.vms.values() {
+            if let Some(to) = destinations.get(&vm.id).and_then(|to| self.nodes.get(to)) {
+                let phase = match vm.phase.owner() {
+                    Some(_) => VmOwnershipPhase::Running { owner: Owner { node: to.id, incarnation: to.incarnation } },
+                    None => vm.phase.clone(),
+                };
+                settled.vms.insert(vm.id, Vm { phase, home: to.id, pair: None, successor: None, ..vm.clone() });
+            } else if vm.pair.is_some() && !settled.keeps_its_secondary(vm) {
+                settled.vms.insert(vm.id, Vm { pair: None, successor: None, ..vm.clone() });
+            }
+        }
+        settled
+    }
+
+    fn settled_volume(&mut self, volume: &Volume) -> Volume {
+        let mut volume = Volume { rewind: None, missing_replica_count: 0, ..volume.clone() }.without_old_replica();
+        let wants_more = self.volumes.get(&volume.id).is_some_and(|real| real.missing_replica_count > 0);
+        if wants_more && self.settings.rebuild_after_ms().is_some() {
+            let holders: Vec<_> = volume.replicas.keys().map(|id| self.node_of_replica(&volume, *id)).collect();
+            if let Some(pool) = self.pools.values().find(|pool| !holders.contains(&pool.node)) {
+                self.last_replica_id = ReplicaId(self.last_replica_id.0 + 1);
+                volume.replicas.insert(self.last_replica_id, Replica::pending(pool.id));
+            }
+        }
+
+        volume.replicas.values_mut().for_each(|replica| replica.failure = None);
+        volume.in_sync = volume.replicas.keys().copied().collect();
+        volume
+    }
+
+    /// True if the present secondary could also be chosen for the VM's next pair.
+    fn keeps_its_secondary(&self, vm: &Vm) -> bool {
+        let Some(node) = vm.pair.as_ref().and_then(|pair| self.nodes.get(&pair.secondary.node)) else { return false };
+        let is_allowed = check_allowed_nodes(&vm.placement, node).or(check_labels(&vm.placement, node)).is_none();
+        vm.protection == Protection::Lockstep
+            && vm.has_synced_secondary()
+            && is_allowed
+            && self.has_replicas_on(&vm.spec, node.id)
+    }
+}
+
+impl Volume {
+    /// The volume after its storage migration, if it has one.
+    fn without_old_replica(mut self) -> Self {
+        if let Some(migration) = self.migration.take() {
+            self.replicas.remove(&migration.from);
+            self.authoritative_replica = migration.to;
+        }
+        self
+    }
+}
+
+/// True if a VM needs nothing of the hosts after a change that it did not need before.
+fn needs_no_more(old: &Vm, new: &Vm) -> bool {
+    let needs = |vm: &Vm| {
+        let spec = vm.next_start_spec();
+        (vm.protection, vm.desired, vm.home, spec.priority, spec.host_requirements(), spec.disks.clone())
+    };
+    let takes_more_memory = uses_resources(new) && largest_spec(new).memory_mib > largest_spec(old).memory_mib;
+    needs(old) == needs(new) && old.placement == new.placement && !takes_more_memory
+}
+
+fn is_settled(volume: &Volume) -> bool {
+    let is_whole = volume.in_sync.len() == volume.replicas.len() && volume.missing_replica_count == 0;
+    let has_failure = volume.replicas.values().any(|replica| replica.failure.is_some());
+    is_whole && !has_failure && volume.migration.is_none() && volume.rewind.is_none()
+}

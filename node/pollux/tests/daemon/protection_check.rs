@@ -1,0 +1,166 @@
+//! New VMs are protected, and no command takes that away, or overcommits a host, unless its user says so.
+
+use pollux_api::Blocker;
+use serde_json::{Value, json};
+
+use crate::harness::TestCluster;
+
+const AT_RISK: [&str; 2] = ["VM web would not survive the loss of a host", "--allow-unprotected"];
+
+/// Three hosts with pools and the default settings. The VM `web` runs on n1, and has its volume there and on n2.
+fn with_web() -> TestCluster {
+    let cluster = TestCluster::new(3);
+    cluster.run("cluster set --default-protection restart").success();
+    cluster.add_pools("fast");
+    cluster.run("volume create data --size 1M --pool n1:fast --pool n2:fast").success();
+    cluster.run("vm create web --volume data --node n1 --wait").success();
+    cluster.wait_healthy();
+    cluster
+}
+
+/// Three hosts, each of which has room for two of the VMs that [`create`] makes.
+fn with_small_hosts() -> TestCluster {
+    let mut cluster = TestCluster::bootstrap("n1");
+    cluster.set_fakes(|fakes| fakes.memory_mib = ["n1", "n2", "n3"].map(|node| (node.to_owned(), 1_024)).into());
+    cluster.stop("n1");
+    cluster.start("n1");
+    cluster.admit("n2", &[]);
+    cluster.admit("n3", &[]);
+    cluster.wait_healthy();
+    cluster
+}
+
+fn create(name: &str, node: &str) -> String {
+    format!("vm create {name} --kernel /boot/vmlinuz --memory 128M --node {node}")
+}
+
+#[test]
+fn new_vm_is_protected_if_the_cluster_can_provide_that() {
+    let cluster = with_web();
+    let protection = |name: &str| cluster.json(&format!("vm show {name}"))["protection"].clone();
+    assert_eq!(protection("web"), "restart");
+
+    cluster.run("vm clone web twin").success();
+    assert_eq!(protection("twin"), "restart");
+
+    cluster.run("volume create single --size 1M --pool n1:fast").success();
+    let created = cluster.run("vm create lonely --volume single").success();
+    assert!(created.err.contains("is not protected"), "{created:?}");
+    assert_eq!(protection("lonely"), "none");
+    cluster.run("vm create pinned --kernel /boot/vmlinuz --only-on n2").success();
+    assert_eq!(protection("pinned"), "none");
+
+    cluster.run("vm create chosen --kernel /boot/vmlinuz --protect none").success();
+    assert!(cluster.run("vm export chosen").success().out.contains("protect = \"none\""));
+    cluster.run("cluster set --default-protection none").success();
+    cluster.run("vm create plain --kernel /boot/vmlinuz").success();
+    assert_eq!([protection("chosen"), protection("plain"), protection("web")], ["none", "none", "restart"]);
+}
+
+#[test]
+fn commands_that_end_a_protection_are_refused() {
+    let cluster = with_web();
+    cluster.pool("n1", "spare");
+    cluster.run("volume create single --size 1M --pool n1:fast").success();
+    cluster.run("node set n1 --label ssd").success();
+    cluster.run("node set n2 --label ssd").success();
+    cluster.run("vm place web --label ssd").success();
+    let revision = cluster.json("vm show web")["generation"].clone();
+
+    for words in [
+        "volume move data --from n2:fast --to n1:spare",
+        "volume replica remove data n2:fast",
+        "volume attach single --vm web",
+        "volume attach single --vm web --dry-run",
+        "vm set web --volume data --volume single",
+        "vm place web --only-on n1",
+        "node set n2 --no-labels",
+        "node remove n3 --yes",
+    ] {
+        cluster.run(words).failed(4, &AT_RISK);
+    }
+    assert_eq!(cluster.json("vm show web")["generation"], revision);
+    cluster.wait_healthy();
+
+    cluster.run("volume replica remove data n2:fast --allow-unprotected").success();
+    assert_eq!(cluster.json("cluster status")["cannot_restart"], json!(["web"]));
+    // A VM that is exposed already holds up nothing else.
+    cluster.run("vm set web --notes exposed").success();
+}
+
+#[test]
+fn maintenance_needs_no_override() {
+    let mut cluster = with_web();
+    cluster.run("vm place web --only-on n1 --only-on n2").success();
+    cluster.run("node drain n2").success();
+    cluster.stop("n2");
+    cluster.wait_down("n2");
+
+    cluster.run("vm stop web").success();
+    cluster.run("vm start web --wait").success();
+    cluster.run("vm create db --kernel /boot/vmlinuz --only-on n1 --only-on n2").success();
+    assert_eq!(cluster.json("vm show db")["protection"], "restart");
+}
+
+#[test]
+fn nic_on_a_bridge_that_the_other_hosts_lack_is_refused() {
+    let cluster = with_web();
+    cluster.run("vm create db --kernel /boot/vmlinuz --node n1 --protect none --wait").success();
+    cluster.run("vm stop web").success();
+    for node in ["n2", "n3"] {
+        let blockers = vec![Blocker::new("network", "it has no bridge br0")];
+        cluster.set_fakes(|fakes| fakes.blockers.insert(node.to_owned(), blockers));
+    }
+    cluster.run("vm protect db restart").failed(4, &["VM db would not survive", "no bridge br0"]);
+}
+
+#[test]
+fn host_gets_no_more_than_its_memory_unless_a_ratio_allows_it() {
+    let cluster = with_small_hosts();
+    for (name, node) in [("a", "n1"), ("b", "n1"), ("c", "n2")] {
+        cluster.run(&format!("{} --wait", create(name, node))).success();
+    }
+    cluster.run(&format!("{} --no-start", create("d", "n1"))).success();
+
+    for words in [&create("e", "n1"), "vm start d", "vm migrate c --to n1", "vm set a --memory 256M"] {
+        cluster.run(words).failed(4, &["n1 has 0 MiB of unallocated memory"]);
+    }
+    cluster.run("cluster set --memory-overcommit 0.5").failed(2, &["ratio from 1 to 100"]);
+    cluster.run("cluster set --memory-overcommit 1.5").success();
+    cluster.run("vm start d --wait").success();
+    cluster.run(&create("e", "n1")).failed(4, &["--memory-overcommit"]);
+}
+
+#[test]
+fn limited_user_cannot_take_the_room_that_another_teams_vm_needs() {
+    let cluster = with_small_hosts();
+    cluster.run(&format!("{} --protect restart --tag hr --only-on n1 --only-on n2", create("payroll", "n1"))).success();
+    cluster.run(&create("filler", "n2")).success();
+    cluster.run(&format!("{} --tag shop --no-start", create("web", "n2"))).success();
+    let ann = cluster.add_user("ann", "operator --tag shop --all-networks");
+
+    let refused = ann.run("vm start web --allow-unprotected").failed(4, &["a protected VM of another team"]);
+    assert!(!refused.err.contains("payroll"), "{refused:?}");
+    cluster.run("vm start web").failed(4, &["VM payroll would not survive", "unallocated memory"]);
+    cluster.run("vm start web --allow-unprotected").success();
+}
+
+#[test]
+fn single_copies_do_not_look_sound() {
+    let cluster = with_web();
+    cluster.run("volume create single --size 1M --pool n2:fast").success();
+
+    let notes = cluster.json("cluster status")["notes"].to_string();
+    assert!(notes.contains("volume single would be lost with one host") && !notes.contains("data"), "{notes}");
+    let list = cluster.run("volume list").success().out;
+    assert_eq!(list.matches("one copy").count(), 1, "{list}");
+}
+
+#[test]
+fn vm_has_an_event_when_its_host_goes_down() {
+    let mut cluster = TestCluster::new(3);
+    cluster.run("vm create web --kernel /boot/vmlinuz --node n2 --wait").success();
+    cluster.kill("n2");
+    let has_event = |events: &Value| events.to_string().contains("VM web is down or cut off with its host n2");
+    cluster.wait_json("events --vm web", has_event);
+}
