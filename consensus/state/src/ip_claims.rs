@@ -86,17 +86,14 @@ impl Vm {
 }
 
 impl Node {
-    /// The addresses of its links, and of the gateways that it shares a bridge with guests to reach.
+    /// The addresses of its links, and its own and its gateways' on the bridges that it shares with guests.
     #[expect(clippy::single_range_in_vec_init, reason = "VLANs are a list of ranges")]
     pub fn ip_claims(&self) -> impl Iterator<Item = IpClaim<'_>> {
         let addresses = [self.address].into_iter().chain(self.links.values().map(|link| link.address));
         let own = addresses.map(|address| IpClaim { ip: address.ip().to_canonical().into(), network: None });
-        let gateways = self.capabilities.gateways();
+        let on_bridges = self.capabilities.bridge_addresses();
         own.chain(
-            gateways.map(|(bridge, ip)| IpClaim {
-                ip: ip.into(),
-                network: Some((bridge, vec![DEFAULT_VLAN..=DEFAULT_VLAN])),
-            }),
+            on_bridges.map(|(bridge, vlan, ip)| IpClaim { ip: ip.into(), network: Some((bridge, vec![vlan..=vlan])) }),
         )
     }
 }

@@ -55,6 +55,8 @@ pub enum Allowance {
     Tags,
     /// The frames of the spanning tree protocol.
     Stp,
+    /// An IP address or a prefix that it uses without declaring it, which would take it from others and exclude the rest.
+    Ip(IpNet),
 }
 
 /// A change of one NIC's guard. It names single entries, so that it keeps those that others add meanwhile.
@@ -87,7 +89,13 @@ impl NicGuard {
 
     /// The number of its IP and MAC addresses.
     pub(crate) fn address_count(&self) -> usize {
-        self.ips.len() + self.allow.iter().filter(|allowance| matches!(allowance, Allowance::Mac(_))).count()
+        self.named_ips().count() + self.allow.iter().filter(|allowance| matches!(allowance, Allowance::Mac(_))).count()
+    }
+
+    /// The IP addresses and prefixes that it declares or allows.
+    pub(crate) fn named_ips(&self) -> impl Iterator<Item = IpNet> {
+        let allowed = |allowance: &Allowance| if let Allowance::Ip(ip) = allowance { Some(*ip) } else { None };
+        self.ips.iter().copied().chain(self.allow.iter().filter_map(allowed))
     }
 }
 
@@ -135,7 +143,8 @@ impl FromStr for Allowance {
 
     fn from_str(text: &str) -> Result<Self, InvalidSetting> {
         let invalid = || {
-            let words = "dhcp-server, router, tags, stp, any-mac, or mac=ADDRESS such as mac=00:00:5e:00:01:01";
+            let words =
+                "dhcp-server, router, tags, stp, any-mac, ip=ADDRESS, or mac=ADDRESS such as mac=00:00:5e:00:01:01";
             InvalidSetting("allowance", format!("{:?}; give {words}", clip(text, QUOTED_MAX)))
         };
         match text.trim() {
@@ -144,6 +153,7 @@ impl FromStr for Allowance {
             "router" => Ok(Self::Router),
             "tags" => Ok(Self::Tags),
             "stp" => Ok(Self::Stp),
+            other if let Some(ip) = other.strip_prefix("ip=") => parse_ip(ip).map(Self::Ip),
             other => other.strip_prefix("mac=").and_then(|mac| mac.parse().ok()).map(Self::Mac).ok_or_else(invalid),
         }
     }
@@ -158,6 +168,7 @@ impl fmt::Display for Allowance {
             Self::Router => f.write_str("router"),
             Self::Tags => f.write_str("tags"),
             Self::Stp => f.write_str("stp"),
+            Self::Ip(ip) => write!(f, "ip={}", format_ip(*ip)),
         }
     }
 }

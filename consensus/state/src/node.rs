@@ -165,8 +165,8 @@ const TPM: &str = "tpm";
 
 /// Key for the MTUs of the bridges.
 const MTUS: &str = "mtus";
-/// Key for the gateways that the host reaches through its bridges.
-const GATEWAYS: &str = "gateways";
+/// Key for the host's gateways and own addresses on its bridges.
+const BRIDGE_ADDRESSES: &str = "bridge_addresses";
 
 /// Key for the CPUs' x86-64 level.
 const X86_64: &str = "x86-64";
@@ -326,15 +326,21 @@ impl HostCapabilities {
         self.with_bridge_values(MTUS, bridges)
     }
 
-    /// Adds the gateways of the host's routes, each with its bridge, as many as fit.
+    /// Adds the host's gateways and own addresses, each with its bridge and its VLAN, as many as fit.
     #[must_use]
-    pub fn with_gateways<'a>(self, gateways: impl IntoIterator<Item = (&'a str, core::net::IpAddr)>) -> Self {
-        self.with_bridge_values(GATEWAYS, gateways)
+    pub fn with_bridge_addresses(self, addresses: &[(String, Option<u16>, core::net::IpAddr)]) -> Self {
+        let values = addresses.iter().map(|(bridge, vlan, address)| {
+            (bridge.as_str(), alloc::format!("{address}@{}", vlan.unwrap_or(crate::ip_claims::DEFAULT_VLAN)))
+        });
+        self.with_bridge_values(BRIDGE_ADDRESSES, values)
     }
 
-    /// The gateways that the host had when the daemon started, each with its bridge.
-    pub fn gateways(&self) -> impl Iterator<Item = (&str, core::net::IpAddr)> {
-        self.bridge_values(GATEWAYS).filter_map(|(bridge, address)| Some((bridge, address.parse().ok()?)))
+    /// Those addresses, as they were when the daemon started.
+    pub fn bridge_addresses(&self) -> impl Iterator<Item = (&str, u16, core::net::IpAddr)> {
+        self.bridge_values(BRIDGE_ADDRESSES).filter_map(|(bridge, value)| {
+            let (address, vlan) = value.split_once('@')?;
+            Some((bridge, vlan.parse().ok()?, address.parse().ok()?))
+        })
     }
 
     fn with_bridge_values<'a>(

@@ -137,6 +137,8 @@ struct Allocation {
     mib: u64,
     /// The shares of lockstep pairs in the daemon's memory budget.
     pairs_mib: u64,
+    /// The part of `mib` that this scheduler has assigned, and that the host's report cannot include.
+    arriving_mib: u64,
     vcpus: u64,
 }
 
@@ -201,7 +203,8 @@ impl<'a> VmScheduler<'a> {
     }
 
     /// Makes it consider what the hosts have reported.
-    fn with_facts(self, facts: &'a HostFacts) -> Self {
+    #[must_use]
+    pub fn with_facts(self, facts: &'a HostFacts) -> Self {
         Self { facts, ..self }
     }
 
@@ -259,7 +262,7 @@ impl<'a> VmScheduler<'a> {
     fn check_apart(&self, guest: VmToPlace<'_>, node: &Node) -> Option<String> {
         let is_there_or_coming = |vm: VmId| self.location(vm) == Some(node.id) || self.destination(vm) == Some(node.id);
         let other = related_vms(&self.anti_affinity, guest.id, &guest.placement.apart_from)
-            .find(|vm| is_there_or_coming(*vm))?;
+            .find(|vm| is_there_or_coming(*vm) && self.is_bound_by(guest, *vm))?;
         Some(format!("it must run apart from VM {}, which is on {}", self.vm_name(other), node.name))
     }
 
@@ -267,8 +270,15 @@ impl<'a> VmScheduler<'a> {
         // A partner on a drained or unresponsive node has to leave too. If it counted, neither could go first.
         let stays_elsewhere =
             |vm: &VmId| self.location(*vm).is_some_and(|location| location != node.id && !self.is_vacating(location));
-        let other = related_vms(&self.affinity, guest.id, &guest.placement.together_with).find(stays_elsewhere)?;
+        let other = related_vms(&self.affinity, guest.id, &guest.placement.together_with)
+            .find(|vm| stays_elsewhere(vm) && self.is_bound_by(guest, *vm))?;
         Some(format!("it must run together with VM {}, which is not on {}", self.vm_name(other), node.name))
+    }
+
+    /// A stopped partner counts at its home, but never keeps a guest from running. It gets another home when it starts.
+    fn is_bound_by(&self, guest: VmToPlace<'_>, partner: VmId) -> bool {
+        let needs_a_host = |vm: &Vm| vm.phase.owner().is_none() || self.unresponsive.contains(&vm.location());
+        self.state.vms.get(&partner).is_some_and(uses_resources) || !self.existing_vm(guest).is_some_and(needs_a_host)
     }
 
     fn check_volumes(&self, spec: &VmSpec) -> Option<String> {
@@ -283,21 +293,41 @@ impl<'a> VmScheduler<'a> {
         for id in related_vms(&self.affinity, guest.id, &guest.placement.together_with) {
             // A node is vacating if it is being drained or is unresponsive.
             let has_to_migrate = self.location(id).is_some_and(|location| self.is_vacating(location));
-            if has_to_migrate && let Some(vm) = self.state.vms.get(&id) {
+            if has_to_migrate
+                && self.is_bound_by(guest, id)
+                && let Some(vm) = self.state.vms.get(&id)
+            {
                 needed = needed.saturating_add(needed_mib(largest_spec(vm)));
             }
         }
         let free = self.free_mib(node);
-        if needed <= free {
+        let available = self.available_mib(node);
+        if needed <= free.min(available) {
             return None;
         }
 
-        // A VM may stay where it is, and the memory of its secondary's copy is already counted.
-        let is_there = guest.id.is_some_and(|vm| self.location(vm) == Some(node.id));
-        if is_there || self.swaps_roles(guest, node.id) {
-            return None;
+        // A VM may stay where it is, and the memory of its secondary's copy or of its migration is already counted.
+        let is_there = |vm: &Vm| self.location(vm.id) == Some(node.id) || self.has_reserved(vm, node.id);
+        if self.existing_vm(guest).is_some_and(is_there) {
+            None
+        } else if needed > free {
+            Some(format!("{} has {free} MiB of unallocated memory, and the VM needs {needed}", node.name))
+        } else {
+            // The figure changes by the second, and would make a new problem of each report.
+            Some(format!("too much of the unallocated memory of {} is in use", node.name))
         }
-        Some(format!("{} has {free} MiB of unallocated memory, and the VM needs {needed}", node.name))
+    }
+
+    /// The memory that one more guest could really get on `node`, as far as the host has reported it, in MiB.
+    fn available_mib(&self, node: &Node) -> u64 {
+        let Some(&reported) = self.facts.available_mib.get(&node.id) else { return u64::MAX };
+        let for_all = reported.saturating_mul(self.state.settings.memory_overcommit_percent().into()) / 100;
+        for_all.saturating_sub(self.allocation(node).arriving_mib).min(reported)
+    }
+
+    /// True if the state counts `vm` on `node`, although it does not run there.
+    fn has_reserved(&self, vm: &Vm, node: NodeId) -> bool {
+        node != vm.location() && occupied_nodes(vm, self.destination(vm.id)).any(|occupied| occupied == node)
     }
 
     fn vm_name(&self, id: VmId) -> String {
@@ -447,14 +477,22 @@ impl<'a> VmScheduler<'a> {
     /// Counts `vm` on `to` from here on, so that later decisions see the capacity that it takes. The cluster state
     /// stays as it is.
     pub fn assign(&mut self, vm: &Vm, to: NodeId) {
-        // A VM that neither runs nor should run was not counted on its old node.
-        if let Some(before) = self.location(vm.id)
-            && uses_resources(vm)
-        {
-            self.allocated.entry(before).or_default().remove(largest_spec(vm));
+        let spec = largest_spec(vm);
+        match self.assigned.insert(vm.id, to) {
+            Some(before) if !self.has_reserved(vm, before) => {
+                let allocation = self.allocated.entry(before).or_default();
+                allocation.remove(spec);
+                allocation.arriving_mib -= needed_mib(spec);
+            }
+            None if uses_resources(vm) => self.allocated.entry(vm.location()).or_default().remove(spec),
+            // It keeps what it has reserved, and a VM that neither runs nor should run was not counted.
+            Some(_) | None => {}
         }
-        self.assigned.insert(vm.id, to);
-        self.allocated.entry(to).or_default().add(largest_spec(vm));
+        if !self.has_reserved(vm, to) {
+            let allocation = self.allocated.entry(to).or_default();
+            allocation.add(spec);
+            allocation.arriving_mib += needed_mib(spec);
+        }
     }
 
     /// The blocker on the node that comes closest to being suitable for `guest`.
@@ -613,11 +651,7 @@ pub fn by_priority<'a>(vms: impl IntoIterator<Item = &'a Vm>) -> Vec<&'a Vm> {
 /// by now and is asked before it gets the VM; until then it ranks below hosts that had them.
 fn missing_capabilities(spec: &VmSpec, node: &Node) -> usize {
     let facts = &node.capabilities;
-    // The guest would send frames that the bridge cannot carry. A NIC with the default MTU advertises none.
-    let mtu_is_too_small = |nic: &Nic| match (nic.advertised_mtu(), facts.mtu_of(&nic.bridge)) {
-        (Some(advertised), Some(bridge_mtu)) => bridge_mtu < advertised,
-        _ => false,
-    };
+    let mtu_is_too_small = |nic: &Nic| facts.mtu_of(&nic.bridge).is_some_and(|carried| carried < nic.mtu);
     let unusable_nics =
         spec.connected_nics().filter(|nic| !facts.bridges.contains(&nic.bridge) || mtu_is_too_small(nic)).count();
 

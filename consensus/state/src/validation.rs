@@ -279,7 +279,7 @@ impl VmSpec {
             );
             return Err(invalid("guard", why));
         }
-        Ok(self.nics.iter().flat_map(|nic| &nic.guard.ips).try_for_each(|ip| check_ip(*ip))?)
+        Ok(self.nics.iter().flat_map(|nic| nic.guard.named_ips()).try_for_each(check_ip)?)
     }
 }
 

@@ -3,7 +3,7 @@
 //! The walk must see what the most lenient receiver would. So it looks behind priority tags, LLC/SNAP headers
 //! (CVE-2021-27853) and IPv6 extension headers (RFC 7113), and rejects a frame whose headers it cannot finish reading.
 
-use core::net::{IpAddr, Ipv6Addr};
+use core::net::IpAddr;
 
 use etherparse::{
     ArpPacketSlice, EtherType, Ethernet2HeaderSlice, IpAuthHeaderSlice, IpNumber, Ipv4HeaderSlice,
@@ -189,7 +189,7 @@ impl<'a> Inspection<'a> {
             IpNumber::IPV6_ICMP => {
                 let kind = self.icmp_type()?;
                 if (ROUTER_SOLICITATION..=REDIRECT).contains(&kind) {
-                    self.neighbor_discovery(kind, part)?;
+                    self.neighbor_discovery(kind, part, source)?;
                     // Its receivers record the source in their neighbour caches.
                     return self.test_ip(source, true);
                 }
@@ -257,7 +257,7 @@ impl<'a> Inspection<'a> {
     }
 
     /// RFC 4861, section 4.
-    fn neighbor_discovery(&self, kind: u8, part: Part) -> Verdict {
+    fn neighbor_discovery(&self, kind: u8, part: Part, source: IpAddr) -> Verdict {
         if matches!(kind, ROUTER_ADVERTISEMENT | REDIRECT) {
             self.test(Violation::Router)?;
         }
@@ -284,10 +284,13 @@ impl<'a> Inspection<'a> {
             options = others;
         }
 
-        if kind == NEIGHBOR_ADVERTISEMENT
-            && let Some(target) = message.last_chunk::<16>()
-        {
-            self.test_ip(Ipv6Addr::from(*target).into(), true)?;
+        match message.last_chunk::<16>().map(|target| IpAddr::from(*target)) {
+            Some(target) if kind == NEIGHBOR_ADVERTISEMENT => self.test_ip(target, true)?,
+            // A probe for a duplicate makes the address's owner give it up, if that is still probing too.
+            Some(address) if kind == NEIGHBOR_SOLICITATION && source.is_unspecified() => {
+                self.test(Violation::ForeignIp(IpUse { address, vlan: self.vlan, is_announced: true }))?;
+            }
+            Some(_) | None => {}
         }
         self.keep_intact(self.rest().len(), Some(ICMP_CHECKSUM_AT))
     }

@@ -27,6 +27,8 @@ pub struct GuardPolicy {
     pub has_trunk: bool,
     /// Its declared addresses and prefixes.
     pub ips: Vec<IpNet>,
+    /// Further ones that it may use.
+    pub allowed_ips: Vec<IpNet>,
     /// The claims of everybody, which may include its own.
     pub claims: Arc<IpClaims>,
 }
@@ -55,8 +57,12 @@ impl GuardPolicy {
     /// The longest prefix wins, as in routing, and the NIC wins a tie. So its own address holds inside a reserved
     /// subnet, and its own subnet does not cover another's address in it.
     fn is_foreign(&self, IpUse { address, vlan, .. }: IpUse) -> bool {
-        let own_length = self.ips.iter().filter(|ip| ip.contains(&address)).map(IpNet::prefix_len).max();
-        self.claims.covers(address, own_length.map_or(0, |length| length + 1), &self.bridge, vlan)
+        self.claims.covers(address, self.own_length(address).map_or(0, |length| length + 1), &self.bridge, vlan)
+    }
+
+    /// The length of its longest prefix that contains `address`.
+    fn own_length(&self, address: IpAddr) -> Option<u8> {
+        self.ips.iter().chain(&self.allowed_ips).filter(|ip| ip.contains(&address)).map(IpNet::prefix_len).max()
     }
 
     fn is_undeclared(&self, address: IpAddr) -> bool {
@@ -65,6 +71,6 @@ impl GuardPolicy {
             IpAddr::V6(address) => address.is_unicast_link_local(),
         };
         let declares_family = self.ips.iter().any(|ip| ip.addr().is_ipv4() == address.is_ipv4());
-        declares_family && !is_link_local && !self.ips.iter().any(|ip| ip.contains(&address))
+        declares_family && !is_link_local && self.own_length(address).is_none()
     }
 }

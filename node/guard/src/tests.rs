@@ -215,6 +215,25 @@ fn a_declared_address_excludes_the_others_of_its_family() {
 }
 
 #[test]
+fn an_allowed_address_excludes_no_other() {
+    let allowed_ips = ["192.0.2.1/32", "2001:db8::/64"].map(|ip| ip.parse().unwrap()).into();
+    let policy = GuardPolicy { allowed_ips, ..declaring(&["2001:db8:1::5/128"]) };
+    for packet in [arp(OWN, "192.0.2.1"), arp(OWN, "192.0.2.6"), neighbor_advertisement("2001:db8::6", OWN)] {
+        assert_eq!(verdict(&policy, packet), Ok(()));
+    }
+    let claimed = Violation::ForeignIp(used("2001:db8::1", true));
+    assert_eq!(verdict(&policy, neighbor_advertisement("2001:db8::1", OWN)), Err(claimed));
+}
+
+#[test]
+fn a_guest_may_look_for_a_foreign_address_but_not_probe_for_it() {
+    let solicitation = [&[135][..], &[0; 7], &"2001:db8::1".parse::<Ipv6Addr>().unwrap().octets()].concat();
+    assert_eq!(verdict(&policy(), ipv6("fe80::5", ICMPV6, &solicitation)), Ok(()));
+    let claimed = Violation::ForeignIp(used("2001:db8::1", true));
+    assert_eq!(verdict(&policy(), ipv6("::", ICMPV6, &solicitation)), Err(claimed));
+}
+
+#[test]
 fn fragments_cannot_hide_a_header() {
     let malformed = |why| Err(Violation::Malformed(why));
     let first = |next, rest: &[u8]| ipv6("fe80::5", 44, &[&fragment(next, 0, true), rest].concat());

@@ -56,9 +56,11 @@ pub fn bridge_mtu(bridge: &str) -> io::Result<Option<BridgeMtu>> {
     let Some(itself) = links.iter().find(|link| link.name == bridge && link.is_bridge()) else {
         return Ok(None);
     };
-    // Skip TAPs, whose MTU concerns only their guest. Ports come first: a bridge without an explicit MTU follows them.
-    let is_port =
-        |link: &&netlink::NetInterfaceInfo| link.master == Some(itself.index) && link.kind.as_deref() != Some(TAP);
+    // The MTU of a guest or a container concerns only that. Ports come first: a bridge without an explicit MTU follows
+    // them.
+    let is_port = |link: &&netlink::NetInterfaceInfo| {
+        link.master == Some(itself.index) && link.kind.as_deref() != Some(TAP) && !link.is_named_like_a_container()
+    };
     let smallest = links.iter().filter(is_port).chain(iter::once(itself)).min_by_key(|link| link.mtu);
     Ok(smallest.map(|link| BridgeMtu { mtu: link.mtu, limited_by: link.name.clone() }))
 }

@@ -62,7 +62,7 @@ pub use port_guard::{GuardRules, PortGuard, ViolationRecord};
 pub use qemu_tap_wire::{NicPortQemuEndpoint, QemuTapWireSetupError};
 pub use tap::{Tap, TapCreateError, tap_name};
 pub use uplink_check::{
-    BridgeUplink, UplinkProblem, UplinkStatus, VlanProblem, all_bridge_uplinks, bridge_gateways, check_uplink,
+    BridgeUplink, UplinkProblem, UplinkStatus, VlanProblem, all_bridge_uplinks, bridge_addresses, check_uplink,
     check_vlans,
 };
 pub use vlans::VlanConfig;

@@ -59,6 +59,9 @@ const VLAN_INFO_BYTES: usize = 4;
 const LINK_HEADER_BYTES: usize = 16;
 /// The size of `struct rtmsg`.
 const ROUTE_HEADER_BYTES: usize = 12;
+/// The size of `struct ifaddrmsg`.
+const ADDRESS_HEADER_BYTES: usize = 8;
+const IFLA_VLAN_ID: u16 = 1;
 
 /// An interface as the kernel describes it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -77,6 +80,8 @@ pub(crate) struct NetInterfaceInfo {
     pub(crate) master: Option<u32>,
     /// The index of the other end, if it is a veth; of its parent, if it is a VLAN.
     pub(crate) peer: Option<u32>,
+    /// Its VLAN ID, if it is a VLAN.
+    pub(crate) vlan: Option<u16>,
     /// The ID of the namespace of that end, if it is not this one.
     pub(crate) peer_namespace: Option<u32>,
     /// Outgoing frames that the kernel dropped.
@@ -90,6 +95,11 @@ pub(crate) struct NetInterfaceInfo {
 impl NetInterfaceInfo {
     pub(crate) fn is_bridge(&self) -> bool {
         self.kind.as_deref() == Some(BRIDGE)
+    }
+
+    /// Most container runtimes choose such names, which saves a request for each container.
+    pub(crate) fn is_named_like_a_container(&self) -> bool {
+        self.name.starts_with("veth")
     }
 
     /// True for a bridge that filters VLANs.
@@ -173,6 +183,19 @@ pub(crate) fn gateways() -> io::Result<Vec<(u32, IpAddr)>> {
         Some((index, netlink_packet_core::parse_ip(values(attributes, libc::RTA_GATEWAY).next()?).ok()?))
     };
     Ok(reply.bodies().filter_map(gateway).collect())
+}
+
+/// The fixed addresses of all interfaces beyond the link-local ones, each with the index of its interface. One with a
+/// lease may be another machine's tomorrow.
+pub(crate) fn fixed_addresses() -> io::Result<Vec<(u32, IpAddr)>> {
+    let reply = request(libc::RTM_GETADDR, NLM_F_DUMP, &[0; ADDRESS_HEADER_BYTES])?;
+    let address = |body: &[u8]| {
+        let (&[_, _, flags, scope, index @ ..], attributes) = body.split_first_chunk::<ADDRESS_HEADER_BYTES>()?;
+        let is_fixed = u32::from(flags) & libc::IFA_F_PERMANENT != 0 && scope == libc::RT_SCOPE_UNIVERSE;
+        let address = netlink_packet_core::parse_ip(value(attributes, libc::IFA_ADDRESS)?).ok()?;
+        is_fixed.then_some((u32::from_ne_bytes(index), address))
+    };
+    Ok(reply.bodies().filter_map(address).collect())
 }
 
 /// The VLANs of the ports of all bridges, by the port's number.
@@ -389,6 +412,11 @@ fn parse_link(body: &[u8]) -> Option<NetInterfaceInfo> {
     let port_settings = bridge_data(libc::IFLA_INFO_SLAVE_KIND, libc::IFLA_INFO_SLAVE_DATA).unwrap_or_default();
     let blocked = decode(port_settings)
         .any(|setting| matches!(setting, InfoBridgePort::State(state) if state != BridgePortState::Forwarding));
+    let vlan_id = || {
+        let data =
+            info(libc::IFLA_INFO_DATA).filter(|_| info(libc::IFLA_INFO_KIND).map(text).as_deref() == Some("vlan"))?;
+        parse_u16(value(data, IFLA_VLAN_ID)?).ok()
+    };
     let stats = field(libc::IFLA_STATS64).and_then(|bytes| Stats64::parse(bytes).ok());
     Some(NetInterfaceInfo {
         index: header.index,
@@ -399,6 +427,7 @@ fn parse_link(body: &[u8]) -> Option<NetInterfaceInfo> {
         carrier: !matches!(field(libc::IFLA_CARRIER), Some([0, ..])),
         master: number(libc::IFLA_MASTER),
         peer: number(libc::IFLA_LINK),
+        vlan: vlan_id(),
         peer_namespace: number(libc::IFLA_LINK_NETNSID),
         tx_dropped: stats.map_or(0, |stats| stats.tx_dropped),
         bridge: bridge_data(libc::IFLA_INFO_KIND, libc::IFLA_INFO_DATA).map(parse_bridge),

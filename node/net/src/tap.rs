@@ -175,20 +175,27 @@ impl Tap {
 
         let file = sys::watch(file).map_err(failed("watching the file"))?;
         let tap = Self { name: name.to_owned(), index, bridge: bridge.to_owned(), mtu, vlans, file };
-        let bridge_mtu = || Ok(netlink::link(bridge)?.map(|link| link.mtu));
-        let mtu_before = bridge_mtu().map_err(failed("looking for the bridge"))?;
         tap.attach(bridge_index)?;
-        // A bridge adopts the MTU of its smallest port, for the host too, until one is set explicitly.
+        Ok(tap)
+    }
+
+    /// Joins the bridge with this number, which keeps its MTU. By itself it would adopt that of its smallest port, for
+    /// the host too.
+    fn attach(&self, bridge: u32) -> Result<(), TapCreateError> {
+        let failed = |what| move |source| TapCreateError::Kernel { name: self.name.clone(), what, source };
+        let bridge_mtu = || Ok(netlink::link(&self.bridge)?.map(|link| link.mtu));
+        let mtu_before = bridge_mtu().map_err(failed("looking for the bridge"))?;
+        self.join(bridge)?;
         if bridge_mtu().map_err(failed("looking for the bridge"))? < mtu_before {
             let restore = NetInterfaceSettingsPatch { mtu: mtu_before, ..NetInterfaceSettingsPatch::default() };
-            netlink::set_link(bridge_index, restore).map_err(failed("keeping the MTU of the bridge"))?;
+            netlink::set_link(bridge, restore).map_err(failed("keeping the MTU of the bridge"))?;
         }
-        Ok(tap)
+        Ok(())
     }
 
     /// Makes it a port of the bridge with this number, and sets it up. A bridge puts a new port into its default VLAN,
     /// so a port with VLANs of its own is down until it has them.
-    fn attach(&self, bridge: u32) -> Result<(), TapCreateError> {
+    fn join(&self, bridge: u32) -> Result<(), TapCreateError> {
         let failed = |what| move |source| TapCreateError::Kernel { name: self.name.clone(), what, source };
         let attach = NetInterfaceSettingsPatch {
             bridge: Some(bridge),

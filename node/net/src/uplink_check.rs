@@ -4,7 +4,11 @@
 //! guest migrated there would lose its network without any error. So both hosts of a migration are checked, and any
 //! loss is reported beforehand.
 
-use std::{collections::BTreeMap, io};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::IpAddr,
+};
 
 use crate::{
     netlink::{self, BridgeSettings, NetInterfaceInfo, PortVlans},
@@ -121,14 +125,21 @@ fn links_with_true_carrier() -> io::Result<Vec<NetInterfaceInfo>> {
     Ok(links)
 }
 
-/// The gateways that this host reaches through a bridge, each with that bridge.
+/// The gateways that this host reaches through a bridge, and then its own fixed addresses there. Each comes with that
+/// bridge, and with its VLAN if the host uses a VLAN interface on it.
 ///
 /// # Errors
 /// If the kernel does not answer.
-pub fn bridge_gateways() -> io::Result<std::collections::BTreeSet<(String, std::net::IpAddr)>> {
+pub fn bridge_addresses() -> io::Result<Vec<(String, Option<u16>, IpAddr)>> {
     let links = netlink::links()?;
-    let bridge_name = |index| Some(links.iter().find(|link| link.index == index && link.is_bridge())?.name.clone());
-    Ok(netlink::gateways()?.into_iter().filter_map(|(index, gateway)| Some((bridge_name(index)?, gateway))).collect())
+    let link = |index| links.iter().find(|link| link.index == index);
+    let on_bridge = |(index, address)| {
+        let interface = link(index)?;
+        let bridge = if interface.vlan.is_some() { link(interface.peer?)? } else { interface };
+        bridge.is_bridge().then(|| (bridge.name.clone(), interface.vlan, address))
+    };
+    let gateways = BTreeSet::from_iter(netlink::gateways()?);
+    Ok(gateways.into_iter().chain(netlink::fixed_addresses()?).filter_map(on_bridge).collect())
 }
 
 fn ports_of(links: &[NetInterfaceInfo], master: u32) -> impl Iterator<Item = &NetInterfaceInfo> {
@@ -152,8 +163,7 @@ fn uplinks(links: &[NetInterfaceInfo], bridge: u32) -> io::Result<Vec<&NetInterf
 
 /// True for a veth whose other end is a port of a switch. A container's end is not: it is the container's NIC.
 fn leads_to_switch(port: &NetInterfaceInfo) -> io::Result<bool> {
-    // Most container runtimes choose such names, which saves a request for each container.
-    if port.kind.as_deref() != Some("veth") || port.name.starts_with("veth") {
+    if port.kind.as_deref() != Some("veth") || port.is_named_like_a_container() {
         return Ok(false);
     }
     match netlink::veth_peer(port) {

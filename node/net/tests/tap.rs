@@ -102,9 +102,9 @@ fn bridge_mtu_is_smallest_uplink_mtu() {
         assert_eq!(bridge_mtu(BRIDGE).unwrap().unwrap().mtu, 9000, "an unset MTU follows the ports");
 
         let _guest = Tap::open("px1n0", BRIDGE, MTU).unwrap();
-        assert_eq!(bridge_mtu(BRIDGE).unwrap(), by(BRIDGE, 1500), "also a guest's");
-        ip(&["link", "set", BRIDGE, "mtu", "9000"]);
-        assert_eq!(bridge_mtu(BRIDGE).unwrap().unwrap().mtu, 9000, "one guest's NIC does not limit another");
+        ip(&["link", "add", "veth1a", "mtu", "1450", "type", "veth", "peer", "name", "inside"]);
+        ip(&["link", "set", "veth1a", "master", BRIDGE]);
+        assert_eq!(bridge_mtu(BRIDGE).unwrap().unwrap().mtu, 9000, "neither a guest nor a container limits another");
 
         ip(&["link", "set", "uplink", "mtu", "4000"]);
         assert_eq!(bridge_mtu(BRIDGE).unwrap(), by("uplink", 4000));

@@ -52,7 +52,7 @@ fn port_of_a_container_is_no_uplink() {
     });
 }
 
-/// Not every kernel has bonds, so this runs on Debian's, in QEMU.
+/// Not every kernel has bonds and VLANs, so this runs on Debian's, in QEMU.
 #[test]
 #[ignore = "slow: deploy/test --all"]
 fn bonds_are_uplinks_on_debians_kernel() {
@@ -61,6 +61,7 @@ fn bonds_are_uplinks_on_debians_kernel() {
     if program == Path::new("/bin/program") {
         in_namespace(|| bond_is_connected_while_any_member_is("active-backup"));
         in_namespace(|| bond_is_connected_while_any_member_is("balance-xor"));
+        in_namespace(address_on_a_vlan_interface_belongs_to_that_vlan);
         return in_namespace(bond_without_link_monitoring_is_judged_by_its_members);
     }
     let mut guest = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/guest/run"));
@@ -103,15 +104,23 @@ async fn bond_without_link_monitoring_is_judged_by_its_members() {
     wait_until("the uplink is lost", || connected() == Some(false)).await;
 }
 
+async fn address_on_a_vlan_interface_belongs_to_that_vlan() {
+    ip(&["link", "add", "link", BRIDGE, "name", "management", "type", "vlan", "id", "20"]);
+    ip(&["address", "add", "192.0.2.2/24", "dev", "management"]);
+    assert_eq!(pollux_net::bridge_addresses().unwrap(), [(BRIDGE.to_owned(), Some(20), [192, 0, 2, 2].into())]);
+}
+
 #[test]
-fn gateways_on_a_bridge_are_found() {
+fn gateways_and_fixed_addresses_on_a_bridge_are_found() {
     in_namespace(|| async {
         let _port = BridgePeer::join();
+        assert_eq!(pollux_net::bridge_addresses().unwrap(), []);
         ip(&["address", "add", "192.0.2.2/24", "dev", BRIDGE]);
-        assert!(pollux_net::bridge_gateways().unwrap().is_empty());
-
+        ip(&["address", "add", "192.0.2.3/24", "dev", BRIDGE, "valid_lft", "600", "preferred_lft", "600"]);
         ip(&["route", "add", "default", "via", "192.0.2.1"]);
-        assert_eq!(pollux_net::bridge_gateways().unwrap(), [(BRIDGE.to_owned(), [192, 0, 2, 1].into())].into());
+
+        let untagged = |last| (BRIDGE.to_owned(), None, [192, 0, 2, last].into());
+        assert_eq!(pollux_net::bridge_addresses().unwrap(), [untagged(1), untagged(2)]);
     });
 }
 

@@ -31,7 +31,7 @@ impl LogEntryApplier<'_> {
     }
 }
 
-/// The VM to which a command may give memory on a host. A secondary is not listed: the memory budget covers it.
+/// The VM to which a command may give memory on a host. A secondary is checked with its memory budget.
 fn vm_that_may_grow(state: &ClusterState, command: &Command) -> Option<VmId> {
     if let Command::CreateVm { .. } | Command::Backup(BackupCommand::RestoreVm { .. }) = command {
         return Some(VmId(state.last_vm_id.0.saturating_add(1)));

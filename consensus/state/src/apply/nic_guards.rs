@@ -185,6 +185,7 @@ pub(super) fn check_not_weakened(
     new: &Vm,
     scope: &AccessScope,
 ) -> Result<(), Refusal> {
+    let old = old.or(before.recycle_bin.vms.get(&new.id).map(|deleted| &deleted.object));
     for nic in present_and_next_nics(new) {
         let earlier = old.into_iter().flat_map(present_and_next_nics).find(|old| old.is_same_connection(nic));
         let new_nic = NicGuard::ON;
@@ -194,8 +195,7 @@ pub(super) fn check_not_weakened(
         };
 
         // The guard lets a NIC use its own address, and only those of other VMs are known to be taken.
-        let deleted = before.recycle_bin.vms.get(&new.id).map(|deleted| &deleted.object);
-        let had_address = old.or(deleted).into_iter().flat_map(present_and_next_nics).any(|old| old.mac == nic.mac);
+        let had_address = old.into_iter().flat_map(present_and_next_nics).any(|old| old.mac == nic.mac);
         if !had_address && !nic.mac.0.starts_with(&VM_MAC_PREFIX) {
             return refuse("choose a MAC address that does not begin with 52:54".into());
         }

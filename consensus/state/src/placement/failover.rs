@@ -117,8 +117,7 @@ impl VmScheduler<'_> {
         // automatically: its two hosts might still run it behind a partition (safety rule 6).
         if let (_, Some(secondary)) = vm.owner_and_secondary() {
             self.check_takeover(vm, secondary.node)?;
-            // The memory of a secondary's copy is already counted.
-            self.assigned.insert(vm.id, secondary.node);
+            self.assign(vm, secondary.node);
             return Ok(secondary.node);
         }
 

@@ -65,13 +65,20 @@ pub struct HostFacts {
     pub unmet: BTreeMap<NodeId, BTreeMap<HostRequirement, String>>,
     /// The hosts that were asked, and did not answer. Nothing restarts on such a host.
     pub silent: BTreeSet<NodeId>,
+    /// The memory that each host could give to a new guest, in MiB. Other processes may use what no VM is allocated.
+    pub available_mib: BTreeMap<NodeId, u64>,
     /// The pools that cannot be used.
     pub failed_pools: BTreeSet<PoolId>,
 }
 
 impl HostFacts {
-    pub(super) const NONE: &Self =
-        &Self { unmet: BTreeMap::new(), silent: BTreeSet::new(), failed_pools: BTreeSet::new() };
+    /// The default, as a constant.
+    pub const NONE: &Self = &Self {
+        unmet: BTreeMap::new(),
+        available_mib: BTreeMap::new(),
+        silent: BTreeSet::new(),
+        failed_pools: BTreeSet::new(),
+    };
 
     /// The reason why `node` could not start such a VM.
     pub(super) fn start_blocker(&self, node: &Node, spec: &VmSpec) -> Option<String> {

@@ -1,7 +1,7 @@
 //! The protected VMs that could not survive the loss of a host, and for which waiting would not change that (ADR 0087).
 //!
 //! This is the rehearsal, played on the state in which the cluster would settle by itself: every host is back in
-//! service, every replica is in sync, and every migration has ended.
+//! service, every replica is in sync, every migration has ended, and every lockstep VM has its secondary.
 
 use alloc::{
     collections::BTreeMap,
@@ -10,13 +10,25 @@ use alloc::{
     vec::Vec,
 };
 
-use super::{HostFacts, VmScheduler, check_allowed_nodes, check_labels, largest_spec, uses_resources};
+use super::{
+    HostFacts, ObstacleKind, VmScheduler, check_allowed_nodes, check_labels, failover::must_survive, largest_spec,
+    uses_resources,
+};
 use crate::{
     ClusterState, Refusal,
-    id::{Owner, ReplicaId, VmId},
-    vm::{Protection, Vm, VmOwnershipPhase},
+    id::{Incarnation, OpId, Owner, ReplicaId, VmId},
+    vm::{LockstepPair, Protection, Vm, VmOwnershipPhase},
     volume::{Replica, Volume},
 };
+
+/// Why a VM would not survive. A later one is worse, so a VM that lacks room does not lose its second replica unasked.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Exposure {
+    /// No host would take it.
+    NoRoom,
+    /// It has no second replica of a disk, or the cluster too few nodes.
+    NoRedundancy,
+}
 
 impl ClusterState {
     /// False if the changes since `before` cannot expose a VM, as with new tags. That saves the rehearsal.
@@ -32,25 +44,33 @@ impl ClusterState {
         !(has_same_hosts && self.vms.changed_since(&before.vms).all(is_harmless)) && has_protected_vms()
     }
 
-    /// The VMs that are exposed for good in this state, and were not `before`. Each comes with its reason.
+    /// The VMs that are exposed for good in this state, and were not `before`, or less so. Each comes with its reason.
     #[must_use]
     pub fn newly_exposed_vms(&self, before: &Self, facts: &HostFacts) -> BTreeMap<VmId, String> {
         let mut exposed = self.lasting_exposure(facts);
         if !exposed.is_empty() {
             let already = before.lasting_exposure(facts);
-            exposed.retain(|vm, _| !already.contains_key(vm));
+            exposed.retain(|vm, (now, _)| already.get(vm).is_none_or(|(earlier, _)| *now > *earlier));
         }
-        exposed
+        exposed.into_iter().map(|(vm, (_, reason))| (vm, reason)).collect()
     }
 
-    fn lasting_exposure(&self, facts: &HostFacts) -> BTreeMap<VmId, String> {
-        let settled = self.settled();
+    /// The worst exposure of each VM, with its reason.
+    fn lasting_exposure(&self, facts: &HostFacts) -> BTreeMap<VmId, (Exposure, String)> {
+        let settled = self.settled().with_future_pairs(facts);
         let mut exposed = BTreeMap::new();
+        let mut record = |vm: VmId, exposure: Exposure, reason: String| {
+            if exposed.get(&vm).is_none_or(|(known, _)| exposure >= *known) {
+                exposed.insert(vm, (exposure, reason));
+            }
+        };
 
         let scheduler = VmScheduler::new(&settled, [].into()).with_facts(facts);
         for host in settled.hosts() {
             for (vm, obstacle) in scheduler.plan_failover(host.id).stays_down {
-                exposed.insert(vm, format!("if {} is lost, {}", host.name, obstacle.message));
+                let is_volume = matches!(obstacle.kind, ObstacleKind::Volume(_));
+                let exposure = if is_volume { Exposure::NoRedundancy } else { Exposure::NoRoom };
+                record(vm, exposure, format!("if {} is lost, {}", host.name, obstacle.message));
             }
         }
 
@@ -58,11 +78,30 @@ impl ClusterState {
         for vm in settled.vms.values() {
             match settled.check_protection(vm.next_start_spec(), vm.protection) {
                 Ok(()) => {}
-                Err(Refusal::Invalid { why, .. }) => _ = exposed.insert(vm.id, why),
-                Err(refusal) => _ = exposed.insert(vm.id, refusal.to_string()),
+                Err(Refusal::Invalid { why, .. }) => record(vm.id, Exposure::NoRedundancy, why),
+                Err(refusal) => record(vm.id, Exposure::NoRedundancy, refusal.to_string()),
             }
         }
         exposed
+    }
+
+    /// Gives each lockstep VM that should run a secondary, if one fits: that takes memory from the restarts of others.
+    fn with_future_pairs(self, facts: &HostFacts) -> Self {
+        let is_unpaired = |vm: &&Vm| vm.protection == Protection::Lockstep && must_survive(vm) && vm.pair.is_none();
+        let mut paired = self.clone();
+        let mut scheduler = None;
+        for vm in self.vms.values().filter(is_unpaired) {
+            let scheduler = scheduler.get_or_insert_with(|| VmScheduler::new(&self, [].into()).with_facts(facts));
+            let mut candidates = scheduler.ranked(vm.into(), Some(vm.location())).into_iter();
+            let Some(node) = candidates.find(|node| self.has_replicas_on(&vm.spec, *node)) else { continue };
+            scheduler.allocated.entry(node).or_default().add(&vm.spec);
+
+            let on = |node| Owner { node, incarnation: Incarnation::default() };
+            let pair = LockstepPair { op: OpId(0), secondary: on(node), is_protecting: true, since: 0 };
+            let phase = VmOwnershipPhase::Running { owner: on(vm.location()) };
+            paired.vms.insert(vm.id, Vm { phase, pair: Some(pair), ..vm.clone() });
+        }
+        paired
     }
 
     /// Only the scheduler may read the result: it does not keep the invariants of a real state.

@@ -8,7 +8,7 @@ use alloc::{collections::BTreeMap, vec::Vec};
 use super::{capacity_mib, largest_spec, needed_mib, occupied_nodes, secondary_candidates, uses_resources};
 use crate::{
     ClusterState, Refusal,
-    feature_level::MEMORY_BUDGETS_SINCE,
+    feature_level::{MEMORY_ADMISSION_SINCE, MEMORY_BUDGETS_SINCE},
     id::{NodeId, VmId},
     limits::{BASE_SHARE_MIB_MIN, HELD_OUTPUT_MIB_MAX, UNDO_MIB_MAX, staged_mib_max},
     node::Node,
@@ -122,7 +122,7 @@ impl ClusterState {
     /// Checks that the share of a pair of `vm` is reserved on `node`, or fits there.
     ///
     /// # Errors
-    /// [`Refusal::MemoryBudgetExceeded`].
+    /// [`Refusal::MemoryBudgetExceeded`], or [`Refusal::InsufficientMemory`] for the guest's copy.
     pub fn check_pair_share(&self, vm: &Vm, node: NodeId) -> Result<(), Refusal> {
         self.check_fits(vm, node, self.missing_memory(vm, node))
     }
@@ -192,7 +192,7 @@ impl ClusterState {
         memory.guests_mib += more.guests_mib;
         let budget = MemoryBudget::new(node, memory);
         if more.pairs_mib <= budget.free_mib() {
-            return Ok(());
+            return self.check_copy_fits(vm, node, more);
         }
         Err(Refusal::MemoryBudgetExceeded {
             node: node.name.clone(),
@@ -201,6 +201,20 @@ impl ClusterState {
             free_mib: budget.free_mib(),
             sufficient_mib: budget.reserved_mib + more.pairs_mib,
         })
+    }
+
+    /// Checks that `node` has the memory for another copy of the guest. A budget that a user has set does not say that.
+    fn check_copy_fits(&self, vm: &Vm, node: &Node, more: VmMemory) -> Result<(), Refusal> {
+        if more.guests_mib == 0 || node.memory_budget_mib.is_none() || self.level < MEMORY_ADMISSION_SINCE {
+            return Ok(());
+        }
+        let free_mib = self.allocatable_mib(node).saturating_sub(self.vm_memory_on(node.id).total_mib());
+        let needed_mib = more.total_mib();
+        if needed_mib > free_mib {
+            let vm = vm.spec.name.clone();
+            return Err(Refusal::InsufficientMemory { node: node.name.clone(), vm, needed_mib, free_mib });
+        }
+        Ok(())
     }
 
     /// The memory that a role in a pair of `vm` takes on `node`, beyond what the VM has there.

@@ -110,6 +110,21 @@ fn replicas_that_differ_are_not_rebuilt_until_that_is_resolved() {
 }
 
 #[test]
+fn rebuild_stops_when_its_sources_turn_out_to_differ() {
+    let mut cluster = upgraded(ClusterStateFixture::with_web_writing());
+    cluster.accept(N1, VolumeCommand::WantReplicas { volume: DATA, count: 3 });
+    cluster.accept(N1, rebuild(None, cluster.data().set_version));
+
+    let version = cluster.data().set_version;
+    let differing = [R1, R2].into();
+    cluster.accept(
+        N1,
+        VolumeCommand::ReportMismatch { volume: DATA, generation: Generation(2), version, replicas: differing },
+    );
+    assert_eq!(replicas(&cluster), (vec![R1, R2], 3));
+}
+
+#[test]
 fn another_node_maintains_an_idle_volume_whose_holder_is_down() {
     let mut cluster = upgraded(ClusterStateFixture::with_data());
     cluster.accept(N1, hold(0, 1, VolumeHoldPurpose::Copy));

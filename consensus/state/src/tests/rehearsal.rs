@@ -90,3 +90,27 @@ fn takeover_needs_the_network_on_the_secondary_but_no_files() {
         [(N1, ObstacleKind::Placement(Some((N2, PlacementBlockerKind::Host))))]
     );
 }
+
+#[test]
+fn restart_needs_memory_that_is_really_available() {
+    let (state, mut given) = protected();
+    let needed = crate::placement::needed_mib(&state.vms[&WEB].spec);
+    given.hosts.available_mib = [(N2, needed - 1), (N3, needed)].into();
+    assert_eq!(Rehearsal::play(&state, &given).nodes[&N1].new_host(WEB), Some(N3));
+
+    given.hosts.available_mib.insert(N3, needed - 1);
+    assert_eq!(obstacles(&state, &given), [(N1, ObstacleKind::Placement(Some((N2, PlacementBlockerKind::Memory))))]);
+}
+
+#[test]
+fn vm_that_lacks_room_does_not_lose_its_second_replica_unasked() {
+    let (mut pinned, given) = protected();
+    pinned.vms.get_mut(&WEB).unwrap().placement.nodes = [N1].into();
+    let mut single = pinned.clone();
+    let volume = single.volumes.get_mut(&DATA).unwrap();
+    volume.replicas.retain(|_, replica| replica.pool == P1);
+    volume.in_sync = volume.replicas.keys().copied().collect();
+
+    assert!(single.newly_exposed_vms(&pinned, &given.hosts).contains_key(&WEB));
+    assert!(pinned.newly_exposed_vms(&single, &given.hosts).is_empty(), "a partial repair is welcome");
+}

@@ -49,6 +49,45 @@ fn reasons(state: &ClusterState, vm: u64, node: u64) -> Vec<&'static str> {
 }
 
 #[test]
+fn vm_fails_over_into_the_memory_that_its_migration_has_reserved() {
+    let mut state = hosts(&[8, 8]);
+    add_running_vm(&mut state, 1, 1, 5 * 1024);
+    let phase = VmOwnershipPhase::Migrating { op: OpId(1), from: daemon(N1, 1), to: daemon(N2, 1) };
+    state.vms.get_mut(&VmId(1)).expect("vm1").phase = phase;
+    assert_eq!(VmScheduler::new(&state, BTreeSet::new()).plan_failover(N1).new_host(VmId(1)), Some(N2));
+}
+
+#[test]
+fn stopped_partner_holds_up_a_migration_but_no_failover() {
+    let mut state = hosts(&[8, 8]);
+    add_running_vm(&mut state, 1, 1, 1024);
+    add_running_vm(&mut state, 2, 2, 1024);
+    let partner = state.vms.get_mut(&VmId(2)).expect("vm2");
+    partner.placement.apart_from = [VmId(1)].into();
+    partner.desired = DesiredVmState::Stopped { force: false };
+    partner.phase = ClusterStateFixture::with_web().web().phase.clone();
+
+    assert_eq!(reasons(&state, 1, 2), ["apart"]);
+    assert_eq!(VmScheduler::new(&state, BTreeSet::new()).plan_failover(N1).new_host(VmId(1)), Some(N2));
+}
+
+#[test]
+fn future_secondary_counts_against_the_restarts_of_others() {
+    let mut before = hosts(&[8, 8, 1]);
+    add_running_vm(&mut before, 1, 1, 3 * 1024);
+    add_running_vm(&mut before, 2, 2, 3 * 1024);
+    before.vms.get_mut(&VmId(1)).expect("vm1").protection = Protection::None;
+    let mut after = before.clone();
+    after.vms.get_mut(&VmId(1)).expect("vm1").protection = Protection::Restart;
+    add_running_vm(&mut after, 3, 1, 1024);
+    assert!(after.newly_exposed_vms(&before, &Default::default()).is_empty());
+
+    // Its copy and its pair's share are there all the time.
+    after.vms.get_mut(&VmId(3)).expect("vm3").protection = Protection::Lockstep;
+    assert!(after.newly_exposed_vms(&before, &Default::default()).contains_key(&VmId(1)));
+}
+
+#[test]
 fn affinity_and_host_blockers_are_reported() {
     let mut state = hosts(&[8, 8, 8]);
     add_running_vm(&mut state, 1, 1, 1024);

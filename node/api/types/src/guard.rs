@@ -75,7 +75,7 @@ pub struct SetNicGuard {
     /// New mode.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub guard: Option<GuardMode>,
-    /// Exceptions to add: `dhcp-server`, `router`, `tags`, `stp`, `any-mac` or `mac=ADDRESS`.
+    /// Exceptions to add: `dhcp-server`, `router`, `tags`, `stp`, `any-mac`, `mac=ADDRESS` or `ip=ADDRESS`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub allow: Vec<String>,
     /// Exceptions to remove.

@@ -30,7 +30,7 @@ pub struct CreateNic {
     /// Mode of its guard; `on` by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guard: Option<GuardMode>,
-    /// Exceptions to the guard: `dhcp-server`, `router`, `tags`, `stp`, `any-mac` or `mac=ADDRESS`.
+    /// Exceptions to the guard: `dhcp-server`, `router`, `tags`, `stp`, `any-mac`, `mac=ADDRESS` or `ip=ADDRESS`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow: Option<Vec<String>>,
     /// Its IP addresses and prefixes. No other NIC on its network may use them, and this one no others of their family.

@@ -298,7 +298,7 @@ pub struct StartVm {
     /// Node that runs it from now on; by default the node that ran it last.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// Without `node`: if the node that ran it last is down, start it on the best other one instead of refusing.
+    /// Without `node`: if the node that ran it last is down or has no room, start it on the best other one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub any_node: bool,
 }

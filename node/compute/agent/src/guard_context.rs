@@ -50,6 +50,7 @@ impl GuardContext {
                 Allowance::Router => policy.allows_router = true,
                 Allowance::Tags => policy.allows_tags = true,
                 Allowance::Stp => policy.allows_stp = true,
+                Allowance::Ip(ip) => policy.allowed_ips.push(*ip),
             }
         }
 

@@ -28,6 +28,11 @@ pub trait HostHypervisorBackend: GuestLauncher {
     /// Those of the `required` things that this host lacks, each with its first blocker.
     async fn unmet_requirements(&self, required: Vec<HostRequirement>) -> Vec<(HostRequirement, Blocker)>;
 
+    /// The memory that this host could give to a new guest now, in MiB; `None`: unknown.
+    fn available_mib(&self) -> Option<u64> {
+        None
+    }
+
     /// The first UEFI variables of an imported VM. `None`: this node has no such firmware.
     fn uefi_variables_for_import(&self, _secure_boot: bool) -> Option<Vec<u8>> {
         None

@@ -246,9 +246,14 @@ fn mtu_blocker(nic: &Nic, carried: &BridgeMtu) -> Blocker {
     Blocker::new(MTU, format!("its bridge {bridge}{port} has an MTU of {has} bytes, but a NIC of the VM needs {mtu}"))
 }
 
+/// The host's available memory plus `spare_mib`.
+pub(super) fn available_mib(spare_mib: u64) -> Option<u64> {
+    Some((HostMemory::read().ok()?.available_bytes >> 20) + spare_mib)
+}
+
 /// A blocker if the VM needs more than the available memory plus `spare_mib`.
 pub(super) fn memory_blocker(spec: &VmSpec, spare_mib: u64) -> Option<Blocker> {
-    let has = (HostMemory::read().ok()?.available_bytes >> 20) + spare_mib;
+    let has = available_mib(spare_mib)?;
     let needs = spec.memory_mib.saturating_add(OVERHEAD_MIB);
     if needs <= has {
         return None;

@@ -12,7 +12,7 @@ use pollux_state::{
     id::{NodeId, VmId},
     node::Node,
     operation::{MigrationOptions, VolumeMigratingWithVm},
-    placement::VmScheduler,
+    placement::{HostFacts, VmScheduler},
     vm::{Vm, VmSpec},
 };
 use pollux_wire::rpc_error_codes::BoxError;
@@ -66,6 +66,10 @@ impl LeaderContext for LeaderAdapter {
         Box::pin(self.vms.start_blocker(on, spec))
     }
 
+    fn host_facts<'a>(&'a self, state: &'a ClusterState, down: &'a BTreeSet<NodeId>) -> BoxFuture<'a, HostFacts> {
+        Box::pin(self.healing.ask_hosts(state, down))
+    }
+
     fn cut_off_bridges<'a>(&'a self, on: NodeId, spec: &'a VmSpec) -> BoxFuture<'a, BTreeSet<String>> {
         Box::pin(self.vms.cut_off_bridges(on, spec))
     }
@@ -112,8 +116,15 @@ impl LeaderContext for LeaderAdapter {
             // `migrating_volumes` are the volumes that migrate with the VM. With `expect`, the log refuses if its owner
             // has changed.
             let command =
-                VmCommand::BeginMigration { vm: vm.id, expect: vm.generation, to: to.id, options, migrating_volumes };
-            self.cluster.propose_because(command.into(), Some(trigger)).await?;
+                VmCommand::BeginMigration { vm: vm.id, expect: vm.generation, to: to.id, options, migrating_volumes }
+                    .into();
+            if !is_urgent {
+                let after = self.cluster.dry_run(&state, [&command])?;
+                if let Some(reason) = self.healing.exposed_by(&state, &after).await?.into_values().next() {
+                    return Err(format!("a protected VM would no longer survive: {reason}").into());
+                }
+            }
+            self.cluster.propose_because(command, Some(trigger)).await?;
             Ok(())
         })
     }

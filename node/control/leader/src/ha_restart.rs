@@ -15,7 +15,7 @@ use pollux_state::{
     failover_history::MeasuredHaRestartDelays,
     id::{NodeId, VmId},
     limits::LEASE_MS,
-    placement::{VmScheduler, VmToPlace, by_priority},
+    placement::{HostFacts, VmScheduler, VmToPlace, by_priority},
     vm::{DesiredVmState, Protection, Vm, VmOwnershipPhase, VmStopCause},
 };
 use tokio::{
@@ -174,7 +174,9 @@ async fn restart(
     lost: &[&Vm],
     tried: &FailedNodes,
 ) -> Vec<HaRestartOutcome> {
-    let mut scheduler = VmScheduler::new(state, down.clone());
+    // With the same facts, this is the plan that the status has rehearsed.
+    let facts = daemon.host_facts(state, down).await;
+    let mut scheduler = VmScheduler::new(state, down.clone()).with_facts(&facts);
     let checks = Semaphore::new(CHECKS_MAX);
     let proposals = Semaphore::new(PROPOSALS_MAX);
     let round = HaRestartPollContext { daemon, state, last_contact, checks, proposals };
@@ -212,7 +214,12 @@ fn choose<'a>(scheduler: &mut VmScheduler<'_>, vms: &[&'a Vm], tried: &FailedNod
     let mut chosen = Vec::new();
     for vm in vms.iter().copied() {
         let from = vm.location();
-        let mut candidates = scheduler.ranked(VmToPlace { spec: vm.next_start_spec(), ..vm.into() }, Some(from));
+        let guest = VmToPlace { spec: vm.next_start_spec(), ..vm.into() };
+        let mut candidates = scheduler.ranked(guest, Some(from));
+        if candidates.is_empty() {
+            // A host that was slow to report, or is short of memory only for all of them, may still take this one.
+            candidates = scheduler.clone().with_facts(HostFacts::NONE).ranked(guest, Some(from));
+        }
         // Nodes on which it has not failed yet come first.
         let failed = tried.get(&vm.id);
         candidates.sort_by_key(|node| failed.is_some_and(|failed| failed.contains(node)));

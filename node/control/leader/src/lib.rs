@@ -46,7 +46,7 @@ use pollux_state::{
     id::{NodeId, VmId},
     node::Node,
     operation::VolumeMigratingWithVm,
-    placement::VmScheduler,
+    placement::{HostFacts, VmScheduler},
     vm::{Vm, VmSpec},
 };
 use pollux_wire::rpc_error_codes::BoxError;
@@ -94,6 +94,11 @@ pub trait LeaderContext: Send + Sync {
 
     /// The reason why a node cannot start such a VM now, as its own daemon says. `None`: it can.
     fn start_blocker<'a>(&'a self, on: NodeId, spec: &'a VmSpec) -> BoxFuture<'a, Option<String>>;
+
+    /// What the hosts that are not `down` could offer to the protected VMs, as in a rehearsal.
+    fn host_facts<'a>(&'a self, _: &'a ClusterState, _down: &'a BTreeSet<NodeId>) -> BoxFuture<'a, HostFacts> {
+        Box::pin(async move { HostFacts::default() })
+    }
 
     /// The bridges through which nobody outside a host could reach such a VM.
     fn cut_off_bridges<'a>(&'a self, _on: NodeId, _: &'a VmSpec) -> BoxFuture<'a, BTreeSet<String>> {

@@ -97,7 +97,7 @@ fn new_cluster_restores_a_whole_vm_from_the_repository_and_its_key() {
     assert!(with_restic(&vault, &key, "restic dump --host web latest /disks/web | tar -xO") == content);
 
     let new = TestCluster::with_pool();
-    let add = format!("repo add vault {} --read-only --key", vault.display());
+    let add = format!("repo add vault {} --key", vault.display());
     fs::write(new.dir().join("wrong"), "ABCD-EFGH").unwrap();
     new.run(&format!("{add} {}/wrong", new.dir().display())).failed(2, &["the key does not open this repository"]);
     new.run(&format!("repo add vault {} --allow-unsafe-storage", vault.display()))

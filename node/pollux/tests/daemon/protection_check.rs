@@ -164,3 +164,38 @@ fn vm_has_an_event_when_its_host_goes_down() {
     let has_event = |events: &Value| events.to_string().contains("VM web is down or cut off with its host n2");
     cluster.wait_json("events --vm web", has_event);
 }
+
+#[test]
+fn start_on_any_node_leaves_a_home_that_is_full() {
+    let cluster = with_small_hosts();
+    cluster.run(&format!("{} --no-start", create("late", "n1"))).success();
+    for name in ["a", "b"] {
+        cluster.run(&format!("{} --wait", create(name, "n1"))).success();
+    }
+    cluster.run("vm start late").failed(4, &["n1 has 0 MiB"]);
+    cluster.run("vm start late --any-node --wait").success();
+    assert_ne!(cluster.json("vm show late")["node"], "n1");
+}
+
+#[test]
+fn vm_starts_apart_from_a_partner_that_has_come_to_its_home() {
+    let cluster = TestCluster::new(3);
+    cluster.run(&format!("{} --no-start", create("db2", "n1"))).success();
+    cluster.run(&format!("{} --wait", create("db1", "n1"))).success();
+    cluster.run("vm place db2 --apart-from db1").success();
+    cluster.run("vm start db2 --wait").success();
+    assert_ne!(cluster.json("vm show db2")["node"], "n1");
+}
+
+#[test]
+fn bulk_growth_does_not_count_twice_on_the_room_for_a_restart() {
+    let cluster = with_small_hosts();
+    for name in ["a", "b"] {
+        let rules = "--protect restart --tag grow --only-on n3";
+        let node = if name == "a" { "n1" } else { "n2" };
+        cluster.run(&format!("{} {rules} --only-on {node} --wait", create(name, node))).success();
+    }
+    cluster.run(&format!("{} --tag grow --wait", create("c", "n3"))).success();
+    cluster.run("vm set --tag grow --memory 192M");
+    assert_eq!(cluster.json("cluster status")["cannot_restart"], json!([]));
+}

@@ -77,3 +77,21 @@ fn limited_user_sees_that_their_vm_is_down_with_a_host_that_others_share() {
     assert_eq!((&found["subjects"]["vms"], &status["vms_running"]), (&json!(["web"]), &json!(0)), "{status}");
     assert!(!status.to_string().contains("payroll"), "{status}");
 }
+
+#[test]
+fn vm_with_both_replicas_in_one_rack_is_a_problem_where_the_cluster_would_survive() {
+    let cluster = TestCluster::new(6);
+    cluster.add_pools("fast");
+    for (node, rack) in [(1, "a"), (2, "a"), (3, "b"), (4, "b"), (5, "c"), (6, "c")] {
+        cluster.run(&format!("node set n{node} --rack {rack}")).success();
+    }
+    cluster.run("volume create data --size 1M --pool n1:fast --pool n2:fast").success();
+    cluster.run("vm create web --volume data --node n1 --protect restart --wait").success();
+    cluster.wait_json("cluster status", |status| {
+        let problems = status["problems"].to_string();
+        problems.contains("if rack a is lost, VM web cannot run") && problems.contains("pollux volume move data")
+    });
+
+    cluster.run("volume move data --from n2:fast --to n3:fast").success();
+    cluster.wait_healthy();
+}

@@ -108,6 +108,9 @@ fn an_ova_becomes_a_whole_vm() {
     assert!(plan.contains("not carried over: USB devices") && plan.contains("SATA"), "{plan}");
     cluster.assert_empty();
 
+    cluster.import("web.ova", "--net br0").failed(4, &["the unknown VLAN of \"VM Network\"", "--accept-risks"]);
+    cluster.assert_empty();
+
     cluster.import("web.ova", "--net br0,vlan=20").success();
     cluster.assert_imported("web");
     let web = cluster.json("vm show web");

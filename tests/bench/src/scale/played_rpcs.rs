@@ -38,7 +38,7 @@ enum Request {
     Usage,
     Port,
     CanRun(IgnoredAny),
-    UnmetRequirements(IgnoredAny),
+    Suitability(IgnoredAny),
     Reach(IgnoredAny),
 }
 
@@ -77,7 +77,8 @@ impl PlayedService {
                 json!({ "host": usage, "vms": vms })
             }
             Request::Port => json!({ "Err": "this host is played" }),
-            Request::CanRun(IgnoredAny) | Request::UnmetRequirements(IgnoredAny) => json!([]),
+            Request::CanRun(IgnoredAny) => json!([]),
+            Request::Suitability(IgnoredAny) => json!({ "unmet": [] }),
             Request::Reach(IgnoredAny) => json!({ "cut_off": {}, "held_back_ms": 0 }),
         }
     }

@@ -172,6 +172,10 @@ impl HostHypervisorBackend for QemuGuestLauncher {
         unmet
     }
 
+    fn available_mib(&self) -> Option<u64> {
+        crate::vm_admission_check::available_mib(self.reclaimable_mib())
+    }
+
     fn uefi_variables_for_import(&self, secure_boot: bool) -> Option<Vec<u8>> {
         self.factory.uefi.get(secure_boot).ok()?.variables_for_import()
     }

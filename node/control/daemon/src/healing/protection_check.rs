@@ -9,6 +9,7 @@ use pollux_state::{
     id::{OpId, VmId},
     placement::HostFacts,
 };
+use tokio::sync::MutexGuard;
 
 use crate::{name_list_format::format_names, services::HealingService, visibility};
 
@@ -31,6 +32,11 @@ impl HealingService {
         let after = self.cluster.dry_run(&before, [&command])?;
         check_exposed(&after, &newly_exposed(&before, &after, facts).await?)?;
         Ok(self.cluster.propose(command).await?.0)
+    }
+
+    /// Waits until no other change from this node can count on the same spare memory. `None`: this one needs none.
+    pub(crate) async fn take_turn(&self, before: &ClusterState, after: &ClusterState) -> Option<MutexGuard<'_, ()>> {
+        if after.may_expose_vms(before) { Some(self.checked_changes.lock().await) } else { None }
     }
 
     /// Refuses a change from `before` to `after` that exposes a protected VM.
@@ -72,7 +78,8 @@ pub(crate) fn check_exposed(state: &ClusterState, exposed: &Exposed) -> Result<(
 
     let names = format_names("VM", vms.iter().map(|vm| vm.spec.name.as_str()));
     let message = format!("{names} would not survive the loss of a host: {}", exposed[&first.id]);
-    let hint = "nothing was changed; to do it anyway, add --allow-unprotected";
+    let hint = "nothing was changed; to do it anyway, add --allow-unprotected, or end the protection first: \
+        `pollux vm protect NAME none`";
     let error = ApiError::new(ErrorCode::ProtectionAtRisk, message).hint(hint);
     Err(vms.iter().fold(error, |error, vm| error.vm(&vm.spec.name)))
 }

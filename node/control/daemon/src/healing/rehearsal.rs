@@ -36,7 +36,7 @@ impl HealingService {
     }
 
     /// Asks each host that is up about the requirements of all protected VMs, in one RPC.
-    pub(super) async fn ask_hosts(&self, state: &ClusterState, down: &DownNodes) -> HostFacts {
+    pub(crate) async fn ask_hosts(&self, state: &ClusterState, down: &DownNodes) -> HostFacts {
         let mut facts = HostFacts::default();
         let required = Vec::from_iter(Rehearsal::requirements(state));
         if required.is_empty() || state.level < REHEARSAL_SINCE {
@@ -44,10 +44,13 @@ impl HealingService {
         }
 
         let hosts: Vec<NodeId> = state.hosts().map(|host| host.id).filter(|host| !down.contains(host)).collect();
-        let queries = hosts.iter().map(|host| self.peers.query(*host, ask::UnmetRequirements(required.clone())));
+        let queries = hosts.iter().map(|host| self.peers.query(*host, ask::Suitability(required.clone())));
         for (host, answer) in hosts.iter().zip(join_all(queries).await) {
             match answer {
-                Some(unmet) => facts.unmet.entry(*host).or_default().extend(unmet),
+                Some(answer) => {
+                    facts.unmet.insert(*host, answer.unmet.into_iter().collect());
+                    facts.available_mib.extend(answer.available_mib.map(|mib| (*host, mib)));
+                }
                 None => facts.silent.extend([host]),
             }
         }

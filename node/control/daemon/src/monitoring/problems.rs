@@ -321,14 +321,14 @@ fn ha_suspended(suspension: HaSuspension, now: UnixMs) -> Option<Problem> {
     })
 }
 
-/// Hosts whose VMs may use more memory than there is. That is allowed, because few VMs use all of theirs at once; if
-/// they do, the host's kernel kills some.
+/// Hosts whose VMs have more memory than the cluster's ratio allows. They started before it applied.
 fn memory_problems(state: &ClusterState) -> impl Iterator<Item = Problem> {
     state.nodes.values().filter_map(move |node| {
         let allocated = state.vms_owned_by(node.id).map(|vm| vm.spec.memory_mib).fold(0, u64::saturating_add);
         let installed = node.capabilities.memory_mib;
         // 0 means that the node has not reported its memory.
-        if installed == 0 || allocated <= installed {
+        let allowed = installed.saturating_mul(state.settings.memory_overcommit_percent().into()) / 100;
+        if installed == 0 || allocated <= allowed {
             return None;
         }
 
@@ -337,7 +337,7 @@ fn memory_problems(state: &ClusterState) -> impl Iterator<Item = Problem> {
              kernel kills VMs if they use more",
             node.name
         );
-        let hint = "migrate VMs away, or stop some; `pollux vm list` shows their memory";
+        let hint = "migrate VMs away, stop some, or allow it: `pollux cluster set --memory-overcommit RATIO`";
         Some(Problem::new(ProblemCode::MemoryOvercommitted, what, hint).nodes([&node.name]))
     })
 }

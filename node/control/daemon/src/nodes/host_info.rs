@@ -33,11 +33,11 @@ pub(crate) async fn gather(host: &dyn HostHypervisorBackend, authority: bool) ->
     let bridges = facts.bridges.clone();
     let mtus: Vec<(String, u32)> = rtnl_lock_offload::run(move || bridges.iter().filter_map(with_mtu).collect()).await;
     let facts = facts.with_mtus(mtus.iter().map(|(bridge, mtu)| (bridge.as_str(), *mtu)));
-    let gateways = rtnl_lock_offload::run(pollux_net::bridge_gateways).await.unwrap_or_else(|error| {
-        tracing::warn!(%error, "cannot list the gateways of this host");
-        Default::default()
+    let addresses = rtnl_lock_offload::run(pollux_net::bridge_addresses).await.unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot list the addresses and gateways of this host");
+        Vec::new()
     });
-    let facts = facts.with_gateways(gateways.iter().map(|(bridge, gateway)| (bridge.as_str(), *gateway)));
+    let facts = facts.with_bridge_addresses(&addresses);
     // `authority` says whether this node has the CA key, and `LEVEL` is the highest level that it supports. The log
     // limits the size of the result, but a missing fence must never be dropped from it.
     facts.with_ca_key(authority).with_level(LEVEL).within_limit(FENCE)

@@ -25,6 +25,15 @@ use pollux_vm::convergence::MigrationForecastSample;
 use pollux_wire::rpc_error_codes::RemoteError;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+/// What a host could offer to the VMs of another.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct HostSuitability {
+    /// The requirements that it does not meet, each with the reason.
+    pub(crate) unmet: Vec<(HostRequirement, String)>,
+    /// The memory that a new guest could get, in MiB; `None`: unknown.
+    pub(crate) available_mib: Option<u64>,
+}
+
 /// Default RPC timeout in milliseconds. A user is waiting.
 const RPC_MS_MAX: u64 = 1_000;
 /// Timeout for checking whether a node could run a VM, which queries QEMU, in milliseconds.
@@ -134,7 +143,7 @@ rpcs! {
     /// Blockers for running such a VM now.
     CanRun(spec: VmSpec) -> Vec<Blocker>, CHECK_MS_MAX, Again, Local;
     /// Those of these requirements that the host does not meet, each with the reason.
-    UnmetRequirements(required: Vec<HostRequirement>) -> Vec<(HostRequirement, String)>, RPC_MS_MAX, Again, Local;
+    Suitability(required: Vec<HostRequirement>) -> HostSuitability, RPC_MS_MAX, Again, Local;
     /// Samples a VM and the link to `to`, for a migration forecast.
     Sample(vm: VmId, to: NodeId) -> Result<MigrationForecastSample, RemoteError>, SAMPLE_MS_MAX, Again, Recent;
     /// Capacity and usage of the node's pools.

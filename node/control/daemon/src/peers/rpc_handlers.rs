@@ -146,9 +146,11 @@ async fn dispatch(daemon: &Daemon, rpc: RpcRequest) -> Result<Bytes, RemoteError
             json::<ask::RejectedRequests>(&refused.map(|(what, times)| (what.to_owned(), times)).collect())
         }
         RpcRequest::CanRun(spec) => json::<ask::CanRun>(&daemon.local.hypervisor.blockers(&spec).await),
-        RpcRequest::UnmetRequirements(required) => {
-            let unmet = daemon.local.hypervisor.unmet_requirements(required).await.into_iter();
-            json::<ask::UnmetRequirements>(&unmet.map(|(requirement, blocker)| (requirement, blocker.what)).collect())
+        RpcRequest::Suitability(required) => {
+            let hypervisor = &daemon.local.hypervisor;
+            let unmet = hypervisor.unmet_requirements(required).await.into_iter();
+            let unmet = unmet.map(|(requirement, blocker)| (requirement, blocker.what)).collect();
+            json::<ask::Suitability>(&super::rpc::HostSuitability { unmet, available_mib: hypervisor.available_mib() })
         }
         RpcRequest::Sample(vm, to) => json::<ask::Sample>(&for_peer(handle_sample(&daemon.guests, vm, to).await)),
         RpcRequest::Pools => json::<ask::Pools>(&storage::local_usage(&daemon.local).await),

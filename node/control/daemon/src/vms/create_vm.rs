@@ -181,11 +181,13 @@ impl VmService {
         };
         let mut result =
             Box::new(self.volumes.simulate_with_nvram(state, &nvram, create).map_err(|error| error.vm(&name))?);
+        let is_pinned = placement.nodes.len() == 1;
         // Separate entries set these after the creation, so the simulation lacks them.
         if let Some(vm) = result.vms.get_mut(&result.last_vm_id) {
             vm.placement = placement;
         }
-        let protection = named_protection.unwrap_or_else(|| default_protection(state, &full_spec));
+        let protection = named_protection
+            .unwrap_or_else(|| if is_pinned { Protection::None } else { default_protection(state, &full_spec) });
         let protection = self.protect_simulated(state, &mut result, protection, named_protection.is_some()).await?;
         Ok(ValidatedNewVm { spec, nvram, home, desired, affinity, protection: protection_to_api(protection), result })
     }

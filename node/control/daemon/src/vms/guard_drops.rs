@@ -55,9 +55,9 @@ fn view(vm: &str, nic: MacAddr, record: &ViolationRecord, now: UnixMs) -> GuardD
 fn explain(violation: Violation, set: &str) -> (GuardDropKind, String, String) {
     let allow =
         |purpose: &str, allowance: &str| format!("if the guest is meant to {purpose}: `{set} --allow {allowance}`");
-    let declare = |IpUse { address, is_announced, .. }: IpUse, condition: &str| {
+    let permit = |IpUse { address, is_announced, .. }: IpUse, condition: &str, option: &str| {
         let forwarding = if is_announced { "" } else { "; if it forwards such packets: `--allow router`" };
-        format!("if {condition}: `{set} --ip {address}`{forwarding}")
+        format!("if {condition}: `{set} {option}{address}`{forwarding}")
     };
 
     match violation {
@@ -81,12 +81,12 @@ fn explain(violation: Violation, set: &str) -> (GuardDropKind, String, String) {
         Violation::ForeignIp(used) => (
             GuardDropKind::ForeignIp,
             format!("frames from {}, which is reserved, a host's or another NIC's", used.address),
-            declare(used, "the guest shares that address, declare it beside its others"),
+            permit(used, "the guest shares that address", "--allow ip="),
         ),
         Violation::UndeclaredIp(used) => (
             GuardDropKind::UndeclaredIp,
             format!("frames from {}, which the NIC does not declare", used.address),
-            declare(used, "that address is the guest's"),
+            permit(used, "that address is the guest's", "--ip "),
         ),
         Violation::Malformed(malformation) => {
             let what = match malformation {

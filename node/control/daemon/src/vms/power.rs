@@ -3,7 +3,8 @@
 use pollux_api::{ApiError, ErrorCode, StartVm, StopVm, VmView};
 use pollux_state::{
     ClusterState, Command, VmCommand,
-    placement::VmScheduler,
+    id::NodeId,
+    placement::{PlacementBlockerKind, VmScheduler},
     vm::{DesiredVmState, Protection, Vm, VmOwnershipPhase},
 };
 
@@ -11,7 +12,12 @@ use crate::{
     monitoring::problems::lost_host,
     name_lookup::{find_schedulable_host, find_vm},
     services::VmService,
+    vms::migration_preflight::TARGETS_MAX,
 };
+
+/// The refusals of a start that another host might not meet with.
+const LACKS_ROOM: [ErrorCode; 3] =
+    [ErrorCode::InsufficientMemory, ErrorCode::ProtectionAtRisk, ErrorCode::HostIncompatible];
 
 impl VmService {
     /// Commits that a VM should run, on the requested node or else at its home. That node then starts it.
@@ -31,32 +37,67 @@ impl VmService {
         }
         // A shutdown of the cluster, or of hosts that the VM needs, keeps it off.
         crate::nodes::cluster_shutdown::check_startable(&state, vm)?;
-        let starts_at_home = wanted.is_none() && vm.phase.owner().is_none();
-        // A drained node accepts no VMs, so the VM gets a new home.
-        // `None` leaves the home as it is.
-        let home_is_drained = state.nodes.get(&vm.home).is_some_and(|node| node.drain.is_some());
-        let mut home = wanted;
-        if starts_at_home && (home_is_drained || request.any_node) {
-            let down = self.cluster.down_nodes().await;
-            if home_is_drained || down.contains(&vm.home) {
-                home = VmScheduler::new(&state, down).best_node(vm.into(), None);
-            }
+
+        if wanted.is_some() || vm.phase.owner().is_some() {
+            self.start_on(vm, wanted).await?;
+        } else {
+            self.start_on_best_host(&state, vm, request.any_node).await?;
         }
-        // An unprotected VM would wait until its home is back. The leader finds another host for a protected one.
-        let has_other_home = request.any_node && home.is_some();
-        if starts_at_home && vm.protection == Protection::None && !has_other_home {
-            self.check_home_is_up(&state, vm).await?;
+        self.vm_view_by_name(name).await
+    }
+
+    /// Starts a stopped VM at its home, unless a drain or a partner keeps it from there. With `any_node`, it also
+    /// leaves a home that is down or has no room for it.
+    async fn start_on_best_host(&self, state: &ClusterState, vm: &Vm, any_node: bool) -> Result<(), ApiError> {
+        let home = state.nodes.get(&vm.home);
+        let is_drained = home.is_some_and(|home| home.drain.is_some());
+        let is_partner = |other: &Vm| {
+            let rules = &other.placement;
+            let partners = || rules.apart_from.iter().chain(&rules.together_with);
+            partners().any(|partner| other.id == vm.id || *partner == vm.id)
+        };
+        let mut others = Vec::new();
+        let mut must_leave = false;
+        if is_drained || any_node || state.vms.values().any(is_partner) {
+            let scheduler = VmScheduler::new(state, self.cluster.down_nodes().await);
+            others = scheduler.ranked(vm.into(), Some(vm.home));
+            others.truncate(TARGETS_MAX);
+            let blockers = home.map(|home| scheduler.blockers(vm.into(), home)).unwrap_or_default();
+            must_leave = blockers.iter().any(|blocker| {
+                use PlacementBlockerKind::{Apart, Drain, Peer, Together};
+                matches!(blocker.kind, Drain | Apart | Together) || (any_node && blocker.kind == Peer)
+            });
         }
 
+        let mut others = others.into_iter();
+        let first = if must_leave { others.next() } else { None };
+        // An unprotected VM would wait until its home is back. The leader finds another host for a protected one.
+        if vm.protection == Protection::None && !(any_node && first.is_some()) {
+            self.check_home_is_up(state, vm).await?;
+        }
+        let started = self.start_on(vm, first).await;
+
+        let lacks_room = |error: &ApiError| LACKS_ROOM.contains(&error.code);
+        if any_node && started.as_ref().is_err_and(lacks_room) {
+            for other in others {
+                let started = self.start_on(vm, Some(other)).await;
+                if !started.as_ref().is_err_and(lacks_room) {
+                    return started;
+                }
+            }
+        }
+        started
+    }
+
+    /// Commits the start. `None` leaves the VM's home as it is.
+    async fn start_on(&self, vm: &Vm, home: Option<NodeId>) -> Result<(), ApiError> {
         // Refuses a node that lacks something for which a start does not wait, such as memory or the CPU model. A VM
         // that is not stopped has no start to check.
         if matches!(vm.phase, VmOwnershipPhase::Stopped { .. }) {
             crate::vms::migration_preflight::check_startable(self, &vm.spec, home.unwrap_or(vm.home)).await?;
         }
-
         let start = VmCommand::SetDesired { vm: vm.id, desired: DesiredVmState::Running, home };
-        self.healing.propose_if_safe(start.into()).await?;
-        self.vm_view_by_name(name).await
+        self.healing.propose_if_safe(start.into()).await.map(drop)
     }
 
     pub(crate) async fn stop_vm(&self, name: &str, request: StopVm) -> Result<VmView, ApiError> {

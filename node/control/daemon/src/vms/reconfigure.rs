@@ -40,8 +40,14 @@ impl VmService {
         let state = self.cluster.current_state().await;
         let update = self.check_update(&state, find_vm(&state, name)?, request, false).await?;
         // No volumes are created for a change that would then be rejected.
-        self.simulate_update(&state, &update).await?;
+        let planned = self.simulate_update(&state, &update).await?;
+        // The changes of a bulk action run side by side.
+        let turn = self.healing.take_turn(&state, &planned).await;
+        if turn.is_some() {
+            self.simulate_update(&self.cluster.applied(), &update).await?;
+        }
         self.commit_update(&update).await?;
+        drop(turn);
         self.vm_view_by_name(&update.name).await
     }
 

@@ -163,7 +163,7 @@ pub(crate) struct StartVmArgs {
     /// Node that runs it from now on [default: the node that ran it last].
     #[arg(long)]
     node: Option<String>,
-    /// If the node that ran it last is down, start it on the best other one.
+    /// If the node that ran it last is down or has no room, start it on the best other one.
     #[arg(long, conflicts_with = "node")]
     any_node: bool,
     /// Wait until the guest runs.

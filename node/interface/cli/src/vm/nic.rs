@@ -46,7 +46,7 @@ struct GuardChangeArgs {
     /// Whether forbidden frames are dropped, only counted, or ignored.
     #[arg(long, value_name = "on|count|off", value_parser = nic_arg::guard_mode)]
     guard: Option<GuardMode>,
-    /// Add exceptions: dhcp-server, router, tags, stp, any-mac or mac=ADDRESS.
+    /// Add exceptions: dhcp-server, router, tags, stp, any-mac, mac=ADDRESS or ip=ADDRESS.
     #[arg(long, value_name = "WHAT", value_delimiter = ',')]
     allow: Vec<String>,
     /// Remove exceptions.

@@ -104,7 +104,7 @@ pub(crate) fn eject(VmView { name, .. }: &VmView, IsoView { volume, .. }: &IsoVi
         .field("Even if the guest has locked the tray", "force", " --force", FormInputKind::Check)
 }
 
-const ALLOWANCES: &str = "Any of `dhcp-server`, `router`, `tags`, `stp`, `any-mac` and `mac=ADDRESS`.";
+const ALLOWANCES: &str = "Any of `dhcp-server`, `router`, `tags`, `stp`, `any-mac`, `mac=ADDRESS` and `ip=ADDRESS`.";
 const DECLARED_IPS: &str = "Other NICs can then not use them, and this one no others of their family.";
 
 pub(crate) fn add_nic(overview: &ClusterOverview, VmView { name, .. }: &VmView) -> WebUiAction {
