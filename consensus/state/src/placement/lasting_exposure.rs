@@ -97,7 +97,7 @@ impl ClusterState {
             scheduler.allocated.entry(node).or_default().add(&vm.spec);
 
             let on = |node| Owner { node, incarnation: Incarnation::default() };
-            let pair = LockstepPair { op: OpId(0), secondary: on(node), is_protecting: true, since: 0 };
+            let pair = LockstepPair { op: OpId([0; 16]), secondary: on(node), is_protecting: true, since: 0 };
             let phase = VmOwnershipPhase::Running { owner: on(vm.location()) };
             paired.vms.insert(vm.id, Vm { phase, pair: Some(pair), ..vm.clone() });
         }

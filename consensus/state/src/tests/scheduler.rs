@@ -52,7 +52,7 @@ fn reasons(state: &ClusterState, vm: u64, node: u64) -> Vec<&'static str> {
 fn vm_fails_over_into_the_memory_that_its_migration_has_reserved() {
     let mut state = hosts(&[8, 8]);
     add_running_vm(&mut state, 1, 1, 5 * 1024);
-    let phase = VmOwnershipPhase::Migrating { op: OpId(1), from: daemon(N1, 1), to: daemon(N2, 1) };
+    let phase = VmOwnershipPhase::Migrating { op: OpId([1; 16]), from: daemon(N1, 1), to: daemon(N2, 1) };
     state.vms.get_mut(&VmId(1)).expect("vm1").phase = phase;
     assert_eq!(VmScheduler::new(&state, BTreeSet::new()).plan_failover(N1).new_host(VmId(1)), Some(N2));
 }

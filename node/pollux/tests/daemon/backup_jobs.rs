@@ -68,6 +68,28 @@ fn failure_is_reported_and_only_a_success_expires_backups() {
 }
 
 #[test]
+fn retention_spares_the_backups_of_vms_that_the_run_did_not_cover() {
+    let cluster = TestCluster::with_pool();
+    cluster.vm_with_disk("web", "");
+    cluster.vm_with_disk("db", "");
+    cluster.add_vault("");
+    let run = || {
+        cluster.run("backup job run nightly").success();
+        cluster.wait_json("backup job list", |jobs| jobs[0]["pending"] == 0);
+    };
+    cluster.run("backup job create nightly --vms all --every 300d --keep 2").success();
+    run();
+    run();
+
+    // As another cluster's job of that name.
+    cluster.run("backup job delete nightly").success();
+    cluster.run("backup job create nightly --vms web --every 300d --keep 1").success();
+    run();
+    let count = |vm: &str| cluster.json(&format!("backup list {vm}")).as_array().unwrap().len();
+    assert_eq!([count("web"), count("db")], [1, 2]);
+}
+
+#[test]
 fn backup_of_a_vm_on_a_dead_host_is_overdue() {
     let mut cluster = TestCluster::new(3);
     cluster.add_vault("");
