@@ -54,7 +54,7 @@ fn a_forged_frame_leaves_no_host_until_its_remedy_is_run() {
     wait_until("the address to be allowed", || is_client_fooled(&cluster), |is_fooled| *is_fooled);
 
     // A guard that only counts has seen what it would drop, so it is not turned on unawares.
-    let _ = cluster.run("n1", &format!("vm nic set web br0 --guard count --remove-ip {GATEWAY}")).code(exit::OK);
+    let _ = cluster.run("n1", &format!("vm nic set web br0 --guard count --deny ip={GATEWAY}")).code(exit::OK);
     let read = || cluster.run("n1", "guard show").json::<Value>()["drops"][0]["dropped"].clone();
     wait_until("the guard to count a frame", read, |dropped| *dropped == false);
     cluster.run("n1", "guard decide on").assert_refused(exit::CONFLICT, &["VM web"]);

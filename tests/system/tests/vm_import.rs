@@ -32,8 +32,9 @@ fn debian_without_virtio_is_imported_migrates_and_fails_over() {
     );
 
     let pools = "--pool n1:fast --pool n2:fast --pool n3:fast";
-    let _: Vm =
-        cluster.run("n3", &format!("vm import {}/web.ova --net br0 --node n1 {pools} --start", dir.display())).json();
+    let _: Vm = cluster
+        .run("n3", &format!("vm import {}/web.ova --net br0 --node n1 {pools} --accept-risks --start", dir.display()))
+        .json();
     let guest = TestGuestClient::at(&cluster, ADDRESS);
     let boot = guest.wait_for_boot();
     let facts = guest.run_ok("ls /sys/firmware /sys/bus; cat /sys/class/net/eth0/address; for disk in /dev/sd?; do head -c 11 $disk | tr -dc a-z; done");

@@ -429,7 +429,10 @@ impl ClusterStateTransition<'_> {
         }
         let is_aborted = matches!(self.proposal.command,
             Command::Cancel { op } | Command::Volume(VolumeCommand::AbortRebuild { op, .. }) if op == rebuild.op);
-        id == rebuild.to && is_aborted
+        // Its source may be the damaged one.
+        let sources_differ = matches!(self.volume_command(),
+            Some(VolumeCommand::ReportMismatch { volume, .. }) if *volume == old.id);
+        id == rebuild.to && (is_aborted || sources_differ)
     }
 
     /// This volume's part in a VM migration, if the proposal requests one.

@@ -47,6 +47,8 @@ pub struct Obstacle {
 pub enum ObstacleKind {
     /// No usable replica of this volume is left.
     Volume(VolumeId),
+    /// This volume has none even now.
+    VolumeDown(VolumeId),
     /// Its secondary is lost, too.
     SecondaryLost,
     /// No node can take it. This one comes closest, and has this blocker; `None`: there is no other node.
@@ -89,6 +91,14 @@ impl VmScheduler<'_> {
             }
         }
         plan.stays_down.extend(simulated.stalled_vms(nodes));
+
+        for (_, obstacle) in &mut plan.stays_down {
+            if let ObstacleKind::Volume(id) = obstacle.kind
+                && self.state.volumes.get(&id).is_some_and(|volume| !self.has_usable_replica(volume, |_| true))
+            {
+                obstacle.kind = ObstacleKind::VolumeDown(id);
+            }
+        }
         plan
     }
 

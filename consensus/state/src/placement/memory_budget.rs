@@ -107,7 +107,9 @@ impl ClusterState {
 
     /// Checks that the hosts of `vm` have the memory that it takes beyond what it took `before`.
     pub(crate) fn check_memory_added(&self, before: &Self, vm: &Vm) -> Result<(), Refusal> {
-        for node in occupied_nodes(vm, self.destination_of(vm)).filter_map(|node| self.nodes.get(&node)) {
+        let nodes = occupied_nodes(vm, self.destination_of(vm)).filter_map(|node| self.nodes.get(&node));
+        // A host that does not report its memory counts as having enough.
+        for node in nodes.filter(|node| node.capabilities.memory_mib > 0) {
             let allocated_mib = before.vm_memory_on(node.id).total_mib();
             let needed_mib = self.vm_memory_on(node.id).total_mib().saturating_sub(allocated_mib);
             let free_mib = self.allocatable_mib(node).saturating_sub(allocated_mib);

@@ -32,6 +32,7 @@ impl Obstacle {
             ObstacleKind::Placement(Some((node, PlacementBlockerKind::Drain))) => Some(Remedy::Undrain(node)),
             ObstacleKind::Suspended(HaSuspension::Paused(_)) => Some(Remedy::ResumeHealing),
             ObstacleKind::Placement(_)
+            | ObstacleKind::VolumeDown(_)
             | ObstacleKind::Suspended(_)
             | ObstacleKind::SecondaryLost
             | ObstacleKind::NoLease

@@ -183,7 +183,7 @@ fn upgraded_cluster_keeps_its_pairs() {
     let refusal = cluster.refuse(N1, Command::SetMemoryBudget { node: N1, mib: Some(8 << 10) });
     assert!(matches!(refusal, Refusal::LevelTooLow { .. }), "{refusal}");
 
-    restart(&mut cluster, N3, LEVEL);
+    restart(&mut cluster, N3, MEMORY_BUDGETS_SINCE);
     assert_eq!(cluster.state.nodes[&N1].memory_budget_mib, Some(BASE + 4 * SHARE));
     cluster.accept(N3, pair(vms[3], N3));
     let new = run_lockstep_vm(&mut cluster, spec("new"), N1);

@@ -73,18 +73,17 @@ fn stopped_partner_holds_up_a_migration_but_no_failover() {
 
 #[test]
 fn future_secondary_counts_against_the_restarts_of_others() {
-    let mut before = hosts(&[8, 8, 1]);
-    add_running_vm(&mut before, 1, 1, 3 * 1024);
-    add_running_vm(&mut before, 2, 2, 3 * 1024);
-    before.vms.get_mut(&VmId(1)).expect("vm1").protection = Protection::None;
-    let mut after = before.clone();
-    after.vms.get_mut(&VmId(1)).expect("vm1").protection = Protection::Restart;
-    add_running_vm(&mut after, 3, 1, 1024);
-    assert!(after.newly_exposed_vms(&before, &Default::default()).is_empty());
+    // Only n2 can take vm1 or vm2, and it has room for one of them.
+    let mut before = hosts(&[8, 8, 8]);
+    for (vm, node) in [(1, N1), (2, N3)] {
+        add_running_vm(&mut before, vm, node.0, 4 * 1024);
+        before.vms.get_mut(&VmId(vm)).expect("it was added").placement.nodes = [node, N2].into();
+    }
+    assert!(before.newly_exposed_vms(&hosts(&[8, 8, 8]), &Default::default()).is_empty());
 
-    // Its copy and its pair's share are there all the time.
-    after.vms.get_mut(&VmId(3)).expect("vm3").protection = Protection::Lockstep;
-    assert!(after.newly_exposed_vms(&before, &Default::default()).contains_key(&VmId(1)));
+    let mut after = before.clone();
+    after.vms.get_mut(&VmId(2)).expect("vm2").protection = Protection::Lockstep;
+    assert_eq!(Vec::from_iter(after.newly_exposed_vms(&before, &Default::default()).into_keys()), [VmId(1)]);
 }
 
 #[test]

@@ -445,7 +445,8 @@ pub struct CreateVm {
     #[serde(default = "yes")]
     pub start: bool,
     /// Protection against the loss of its host; by default `restart`, if the cluster can provide it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "never_null")]
+    #[schemars(with = "Protection")]
     pub protection: Option<Protection>,
     /// Node that runs it; by default the responding node, or the best other one if it does not fit there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -478,6 +479,11 @@ pub struct CreateVm {
 }
 
 /// Gives the omitted settings their defaults. Those that depend on other settings or on the cluster stay open.
+/// Reads a field that may be omitted, but has a value if it is there.
+fn never_null<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(field: D) -> Result<Option<T>, D::Error> {
+    T::deserialize(field).map(Some)
+}
+
 impl From<PartialVm> for CreateVm {
     fn from(PartialVm { settings, discs, start, node }: PartialVm) -> Self {
         Self {

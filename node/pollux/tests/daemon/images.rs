@@ -94,7 +94,7 @@ fn a_template_passes_on_its_settings_but_not_its_identity() {
 fn a_teams_vm_does_not_become_an_image_that_all_teams_can_clone() {
     let cluster = TestCluster::with_pool();
     cluster.vm_with_disk("payroll", "--tag hr");
-    cluster.add_user("ann", "operator --tag hr");
+    cluster.add_user("ann", "operator --tag hr --all-networks");
     cluster.run("image add golden --vm payroll --yes").failed(4, &["the team with the tag hr", "remove the tag"]);
     assert_eq!(cluster.names("vm list"), ["payroll"]);
 }

@@ -92,6 +92,9 @@ fn vm_with_both_replicas_in_one_rack_is_a_problem_where_the_cluster_would_surviv
         problems.contains("if rack a is lost, VM web cannot run") && problems.contains("pollux volume move data")
     });
 
+    // A fake guest copies no disks.
+    cluster.run("vm stop web").success();
     cluster.run("volume move data --from n2:fast --to n3:fast").success();
+    cluster.run("vm start web --wait").success();
     cluster.wait_healthy();
 }

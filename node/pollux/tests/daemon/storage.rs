@@ -121,7 +121,7 @@ fn pool_missing_at_startup_is_used_when_back() {
 }
 
 #[test]
-fn restore_keeps_serials_and_protection_loss_warns() {
+fn restore_keeps_serials_and_a_move_keeps_the_protection() {
     let cluster = TestCluster::new(3);
     for (node, name) in [("n1", "main"), ("n2", "main"), ("n2", "second")] {
         cluster.pool(node, name);
@@ -140,10 +140,9 @@ fn restore_keeps_serials_and_protection_loss_warns() {
     restore("db2").success();
     assert_eq!(cluster.json("vm show db2")["disks"][0]["serial"], "volume-1");
 
-    let migrate =
-        |from: &str, to: &str| cluster.run(&format!("volume move data --from {from} --to {to}")).success().err;
-    assert!(!migrate("n2:main", "n2:second").contains("warning"));
-    assert!(migrate("n1:main", "n2:main").starts_with("warning: this ends the protection of VM db"));
+    let migrate = |from: &str, to: &str| cluster.run(&format!("volume move data --from {from} --to {to}"));
+    assert!(!migrate("n2:main", "n2:second").success().err.contains("warning"));
+    migrate("n1:main", "n2:main").failed(4, &["VM db would not survive", "--allow-unprotected"]);
 }
 
 #[test]

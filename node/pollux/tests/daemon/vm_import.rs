@@ -108,17 +108,17 @@ fn an_ova_becomes_a_whole_vm() {
     assert!(plan.contains("not carried over: USB devices") && plan.contains("SATA"), "{plan}");
     cluster.assert_empty();
 
-    cluster.import("web.ova", "--net br0").failed(4, &["the unknown VLAN of \"VM Network\"", "--accept-risks"]);
+    cluster.import("web.ova", "--net br0").failed(4, &["web-disk1.vmdk", "may be incomplete", "--accept-risks"]);
     cluster.assert_empty();
 
-    cluster.import("web.ova", "--net br0,vlan=20").success();
+    cluster.import("web.ova", "--net br0,vlan=20 --accept-risks").success();
     cluster.assert_imported("web");
     let web = cluster.json("vm show web");
     let nic = &web["nics"][0];
     assert_eq!((&nic["mac"], &nic["model"], &nic["vlan"]), (&json!("00:50:56:ab:cd:ef"), &json!("e1000e"), &json!(20)));
     assert!(web["disks"][1]["sata"] == true && web["phase"] == "stopped", "{web}");
     assert!(cluster.volume_content("web-firmware").starts_with(b"fallback entries"));
-    cluster.import("web.ova", "--net br0 --name copy").failed(2, &["00:50:56:ab:cd:ef", "web"]);
+    cluster.import("web.ova", "--net br0 --name copy --accept-risks").failed(2, &["00:50:56:ab:cd:ef", "web"]);
 
     shell(cluster.dir(), "cd web; sed -i /disk2/d web.ovf; tar --format=ustar -cf ../one.ova web.ovf web-disk1.vmdk");
     let created =
@@ -136,7 +136,7 @@ fn a_failed_import_leaves_nothing_behind() {
     let cluster = with_source("streamOptimized");
     let damage = |script: &str| shell(&cluster.dir().join("web"), script);
     let refused = |source: &str, texts: &[&str]| {
-        let output = cluster.import(source, "--net br0");
+        let output = cluster.import(source, "--net br0 --accept-risks");
         let code = output.code;
         assert_ne!(output.failed(code, texts).code, 0);
         cluster.assert_empty();

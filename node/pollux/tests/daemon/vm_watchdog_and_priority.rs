@@ -50,7 +50,7 @@ fn high_priority_vm_gets_remaining_capacity() {
     cluster.run(&format!("vm create old {elsewhere} --wait")).success();
     cluster.run(&format!("vm create new {elsewhere} --priority high --wait")).success();
     for vm in ["old", "new"] {
-        cluster.run(&format!("vm protect {vm} restart")).success();
+        cluster.run(&format!("vm protect {vm} restart --allow-unprotected")).success();
     }
 
     cluster.kill("n3");

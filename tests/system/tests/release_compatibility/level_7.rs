@@ -47,7 +47,12 @@ impl Level7Objects {
         same("cluster show", &self.settings);
         same("sso show", &self.single_sign_on);
         for (vm, definition) in &self.definitions {
-            same(&format!("vm export {vm}"), definition);
+            // A file that names no protection now gets the cluster's default, so an export names it.
+            let mut definition = definition.clone();
+            if definition["protect"].is_null() {
+                definition["protect"] = "none".into();
+            }
+            same(&format!("vm export {vm}"), &definition);
         }
     }
 

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use rand::RngExt;
 
 use crate::{
@@ -11,9 +11,9 @@ use crate::{
         cli_json::{Problem, ProblemCode},
         inventory::{ClusterInventory, split_args},
     },
-    inject::{cli_outcome::CliRunOutcome, operator_jobs::run_command, recovery_wait::RECOVERY_TIMEOUT},
-    lab::lab_setup::RunningLabTestbed,
-    scenario::careless::{self, CarelessStep, SIDE_BRIDGE},
+    inject::{cli_outcome::CliRunOutcome, operator_jobs::run_command},
+    lab::lab_setup::{RECOVERY_TIMEOUT, RunningLabTestbed},
+    scenario::careless::{self, CarelessStep},
 };
 
 /// Steps between two faults.
@@ -38,7 +38,7 @@ pub fn misbehave(testbed: &RunningLabTestbed, random: &mut impl RngExt) -> Resul
         let via = random.random_range(0..testbed.nodes.hosts().len());
         match careless::draw(random, &testbed.nodes.inventory()?) {
             Some(CarelessStep::Command(words)) => drop(run_command(testbed, via, &words)?),
-            Some(CarelessStep::SideBridge { node, exists }) => set_side_bridge(testbed, &node, exists)?,
+            Some(CarelessStep::SideBridge { node, exists }) => testbed.set_side_bridge(&node, exists)?,
             None => {}
         }
     }
@@ -90,18 +90,6 @@ pub fn check_survivors(testbed: &RunningLabTestbed) -> Vec<String> {
     findings.collect()
 }
 
-/// Creates or deletes the side bridge of a host. It may be that way already.
-pub(crate) fn set_side_bridge(testbed: &RunningLabTestbed, node: &str, exists: bool) -> Result<()> {
-    let host = testbed.lab.host(node)?;
-    let line = if exists {
-        format!("ip link add {SIDE_BRIDGE} up type bridge")
-    } else {
-        format!("ip link delete {SIDE_BRIDGE}")
-    };
-    testbed.journal.note(&format!("{node}# {line}"));
-    host.exec(&split_args(&line)).map(drop).with_context(|| format!("cannot run `{line}` on {node}"))
-}
-
 fn problems(inventory: &ClusterInventory) -> impl Iterator<Item = &Problem> {
     let all = inventory.clusters.first().into_iter().flat_map(|cluster| &cluster.problems);
     all.filter(|problem| problem.code != ProblemCode::PoolSpaceLow)
@@ -128,7 +116,7 @@ fn undo(testbed: &RunningLabTestbed, inventory: &ClusterInventory) -> Result<()>
         testbed.journal.note(&format!("no command is given for: {}; to do: {}", problem.what, problem.todo));
     }
     for node in inventory.nodes() {
-        set_side_bridge(testbed, &node.name, true)?;
+        testbed.set_side_bridge(&node.name, true)?;
     }
     let anywhere = testbed.guests.iter().map(|guest| split_args(&format!("vm place {}", guest.name)));
     for mut command in anywhere.chain(inventory.cleanup_commands()) {

@@ -7,13 +7,10 @@ use std::time::{Duration, Instant};
 use crate::{
     cluster_status::inventory::ClusterInventory,
     inject::{careless_operator, operator_jobs},
-    lab::lab_setup::RunningLabTestbed,
+    lab::lab_setup::{RECOVERY_TIMEOUT, RunningLabTestbed},
     scenario::fault::Fault,
 };
 
-/// Time allowed until all VMs run and are protected, all replicas are in sync, no operation is pending and no node
-/// reports a problem. On two busy CPUs without hardware virtualisation, a guest boot alone takes a minute.
-pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
 /// Interval between polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -15,12 +15,9 @@ use crate::{
     child_process::run_checked,
     cluster_status::{
         cli_json::Vm,
-        inventory::{EXTRA_VOLUME, POOLS, SHARED_POOL, to_args},
+        inventory::{EXTRA_VOLUME, POOLS, SHARED_POOL, split_args, to_args},
     },
-    inject::{
-        careless_operator,
-        cli_outcome::{self, CliRunOutcome},
-    },
+    inject::cli_outcome::{self, CliRunOutcome},
     lab::{
         guest_definitions::{GUESTS, KERNEL_OPTIONS, LabVmDefinition, MEMORY, address, guests, node},
         guest_hardware_variants::{GuestHardwareVariant, Hardware},
@@ -35,9 +32,13 @@ use crate::{
         vnc_viewer::ReconnectingVncViewer,
     },
     output::journal::ChaosRunTextLog,
+    scenario::careless::SIDE_BRIDGE,
     scenario::healthy_jobs::HealthyJobs,
 };
 
+/// Time allowed until all VMs run and are protected, all replicas are in sync, no operation is pending and no node
+/// reports a problem. On two busy CPUs without hardware virtualisation, a guest boot alone takes a minute.
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
 /// Initial size of each guest's volume, and of the hotplugged one.
 const SIZE: &str = "64M";
 const EXTRA_SIZE: &str = "16M";
@@ -59,7 +60,7 @@ pub struct TestbedConfig {
     pub pools_dir: PathBuf,
     /// An operator works on it. That takes more guests.
     pub busy: bool,
-    /// A [careless operator](crate::inject::careless_operator) works on it between the faults.
+    /// A careless operator works on it between the faults.
     pub careless: bool,
     /// Number of its guests.
     pub vms: usize,
@@ -111,6 +112,21 @@ pub struct RunningLabTestbed {
 }
 
 impl RunningLabTestbed {
+    /// Creates or deletes the side bridge of a host. It may be that way already.
+    pub(crate) fn set_side_bridge(&self, node: &str, exists: bool) -> Result<()> {
+        let line = if exists {
+            format!("ip link add {SIDE_BRIDGE} up type bridge")
+        } else {
+            format!("ip link delete {SIDE_BRIDGE}")
+        };
+        self.journal.note(&format!("{node}# {line}"));
+        self.lab
+            .host(node)?
+            .exec(&split_args(&line))
+            .map(drop)
+            .with_context(|| format!("cannot run `{line}` on {node}"))
+    }
+
     /// Creates a lab and starts the guests. `started` is the start of the run.
     ///
     /// # Errors
@@ -148,7 +164,7 @@ impl RunningLabTestbed {
         for via in 0..testbed.nodes.hosts().len() {
             testbed.add_pools(via)?;
             if config.careless {
-                careless_operator::set_side_bridge(&testbed, testbed.nodes.hosts()[via].name(), true)?;
+                testbed.set_side_bridge(testbed.nodes.hosts()[via].name(), true)?;
             }
         }
         if config.self_healing {

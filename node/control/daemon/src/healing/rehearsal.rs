@@ -94,7 +94,7 @@ fn has_own_problem(state: &ClusterState, vm: &Vm, obstacle: &Obstacle) -> bool {
         ObstacleKind::NoLease => vm.protection == Protection::Lockstep,
         // With enough nodes, it is a voter that is down or missing.
         ObstacleKind::NoQuorum => state.nodes.len() >= pollux_state::limits::PAIR_NODES_MIN,
-        ObstacleKind::Volume(_) | ObstacleKind::Placement(_) => false,
+        ObstacleKind::Volume(_) | ObstacleKind::VolumeDown(_) | ObstacleKind::Placement(_) => false,
     }
 }
 
@@ -118,6 +118,10 @@ fn advice(state: &ClusterState, obstacle: ObstacleKind) -> String {
     let advice = match obstacle {
         ObstacleKind::Volume(id) => {
             return state.volumes.get(&id).map(|volume| volume_advice(state, volume)).unwrap_or_default();
+        }
+        ObstacleKind::VolumeDown(id) => {
+            let name = state.volumes.get(&id).map_or("", |volume| &volume.name);
+            return format!("bring back a host or a pool that has it in sync; `pollux volume show {name}` lists them");
         }
         ObstacleKind::SecondaryLost => "bring one of its two hosts back",
         ObstacleKind::NoLease => "wait: its host confirms the protection within a second, if it has a quorum",

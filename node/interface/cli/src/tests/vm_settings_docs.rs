@@ -156,7 +156,7 @@ Protection against the loss of its host. Changing it resets the lockstep limits 
 - `vm set`: `--protect none|lockstep|restart`
 - JSON field: `protection`
 - Type: `none` or `lockstep` or `restart`
-- Default: `none`
+- Default: `restart`, if the cluster can provide it
 - A change applies: immediately
 ";
     let generated = Reference::new().text();
