@@ -11,12 +11,12 @@ use alloc::{
 };
 
 use super::{
-    HostFacts, ObstacleKind, VmScheduler, check_allowed_nodes, check_labels, failover::must_survive, largest_spec,
-    uses_resources,
+    HostFacts, ObstacleKind, PlacementBlockerKind, VmScheduler, check_allowed_nodes, check_labels,
+    failover::must_survive, largest_spec, secondary_candidates, uses_resources,
 };
 use crate::{
     ClusterState, Refusal,
-    id::{Incarnation, OpId, Owner, ReplicaId, VmId},
+    id::{Incarnation, NodeId, OpId, Owner, ReplicaId, VmId},
     vm::{LockstepPair, Protection, Vm, VmOwnershipPhase},
     volume::{Replica, Volume},
 };
@@ -57,7 +57,13 @@ impl ClusterState {
 
     /// The worst exposure of each VM, with its reason.
     fn lasting_exposure(&self, facts: &HostFacts) -> BTreeMap<VmId, (Exposure, String)> {
-        let settled = self.settled().with_future_pairs(facts);
+        let mut settled = self.settled();
+        // A pair that can begin during a drain does so, and stays when that ends.
+        settled.add_future_pairs(facts);
+        if settled.end_drains() {
+            settled.add_future_pairs(facts);
+        }
+
         let mut exposed = BTreeMap::new();
         let mut record = |vm: VmId, exposure: Exposure, reason: String| {
             if exposed.get(&vm).is_none_or(|(known, _)| exposure >= *known) {
@@ -86,31 +92,41 @@ impl ClusterState {
     }
 
     /// Gives each lockstep VM that should run a secondary, if one fits: that takes memory from the restarts of others.
-    fn with_future_pairs(self, facts: &HostFacts) -> Self {
+    fn add_future_pairs(&mut self, facts: &HostFacts) {
         let is_unpaired = |vm: &&Vm| vm.protection == Protection::Lockstep && must_survive(vm) && vm.pair.is_none();
-        let mut paired = self.clone();
-        let mut scheduler = None;
-        for vm in self.vms.values().filter(is_unpaired) {
-            let scheduler = scheduler.get_or_insert_with(|| VmScheduler::new(&self, [].into()).with_facts(facts));
-            let mut candidates = scheduler.ranked(vm.into(), Some(vm.location())).into_iter();
-            let Some(node) = candidates.find(|node| self.has_replicas_on(&vm.spec, *node)) else { continue };
-            scheduler.allocated.entry(node).or_default().add(&vm.spec);
-
-            let on = |node| Owner { node, incarnation: Incarnation::default() };
+        let on = |node| Owner { node, incarnation: Incarnation::default() };
+        for vm in Vec::from_iter(self.vms.values().filter(is_unpaired).cloned()) {
+            let vm = Vm { phase: VmOwnershipPhase::Running { owner: on(vm.location()) }, ..vm };
+            let Some(node) = self.next_secondary(&vm, facts) else { continue };
             let pair = LockstepPair { op: OpId([0; 16]), secondary: on(node), is_protecting: true, since: 0 };
-            let phase = VmOwnershipPhase::Running { owner: on(vm.location()) };
-            paired.vms.insert(vm.id, Vm { phase, pair: Some(pair), ..vm.clone() });
+            self.vms.insert(vm.id, Vm { pair: Some(pair), ..vm });
         }
-        paired
     }
 
-    /// Only the scheduler may read the result: it does not keep the invariants of a real state.
+    /// Returns all nodes to service. False: none was drained.
+    fn end_drains(&mut self) -> bool {
+        let drained = Vec::from_iter(self.nodes.values().filter(|node| node.drain.is_some()).cloned());
+        for node in &drained {
+            self.nodes.insert(node.id, crate::node::Node { drain: None, ..node.clone() });
+        }
+        !drained.is_empty()
+    }
+
+    /// The secondary that the leader would choose for a running VM.
+    fn next_secondary(&self, vm: &Vm, facts: &HostFacts) -> Option<NodeId> {
+        let scheduler = VmScheduler::new(self, [].into()).with_facts(facts);
+        let mut candidates = secondary_candidates(self, vm).into_iter();
+        let secondary = candidates.find(|node| {
+            self.has_replicas_on(&vm.spec, node.id)
+                && scheduler.blockers(vm.into(), node).iter().all(|found| found.kind == PlacementBlockerKind::Memory)
+                && self.check_pair_shares(vm, node.id).is_ok()
+        })?;
+        Some(secondary.id)
+    }
+
+    /// The state after all copies and migrations. Only the scheduler may read the result: it does not keep the invariants of a real state.
     fn settled(&self) -> Self {
         let mut settled = self.clone();
-        for node in self.nodes.values().filter(|node| node.drain.is_some()) {
-            settled.nodes.insert(node.id, crate::node::Node { drain: None, ..node.clone() });
-        }
-
         for volume in self.volumes.values().filter(|volume| !is_settled(volume)) {
             let volume = settled.settled_volume(volume);
             settled.volumes.insert(volume.id, volume);
@@ -124,8 +140,9 @@ impl ClusterState {
                     None => vm.phase.clone(),
                 };
                 settled.vms.insert(vm.id, Vm { phase, home: to.id, pair: None, successor: None, ..vm.clone() });
-            } else if vm.pair.is_some() && !settled.keeps_its_secondary(vm) {
-                settled.vms.insert(vm.id, Vm { pair: None, successor: None, ..vm.clone() });
+            } else if vm.pair.is_some() {
+                let pair = settled.lasting_pair(vm);
+                settled.vms.insert(vm.id, Vm { pair, successor: None, ..vm.clone() });
             }
         }
         settled
@@ -147,14 +164,13 @@ impl ClusterState {
         volume
     }
 
-    /// True if the present secondary could also be chosen for the VM's next pair.
-    fn keeps_its_secondary(&self, vm: &Vm) -> bool {
-        let Some(node) = vm.pair.as_ref().and_then(|pair| self.nodes.get(&pair.secondary.node)) else { return false };
+    /// The VM's pair, if it stays. A secondary that the VM's rules exclude keeps its memory, but is not relied on: it
+    /// could not be chosen again.
+    fn lasting_pair(&self, vm: &Vm) -> Option<LockstepPair> {
+        let pair = vm.pair.clone().filter(|_| vm.protection == Protection::Lockstep)?;
+        let node = self.nodes.get(&pair.secondary.node).filter(|node| self.has_replicas_on(&vm.spec, node.id))?;
         let is_allowed = check_allowed_nodes(&vm.placement, node).or(check_labels(&vm.placement, node)).is_none();
-        vm.protection == Protection::Lockstep
-            && vm.has_synced_secondary()
-            && is_allowed
-            && self.has_replicas_on(&vm.spec, node.id)
+        Some(LockstepPair { is_protecting: is_allowed, ..pair })
     }
 }
 

@@ -129,10 +129,15 @@ impl HealthWorld {
 
     /// Proposes a command as the daemon does for a user: unless it exposes a VM, or the user overrides that.
     fn issue(&mut self, proposer: NodeId, command: Command) -> Result<(), String> {
-        // Maintenance ends by itself, and so is never refused.
-        let is_temporary = matches!(command, Command::DrainNode { .. } | Command::SetHaOverrides { .. });
+        // Maintenance ends by itself. A stop only frees memory, although a waiting pair may then take more.
+        let is_never_refused = matches!(
+            command,
+            Command::DrainNode { .. }
+                | Command::SetHaOverrides { .. }
+                | Command::Vm(VmCommand::SetDesired { desired: DesiredVmState::Stopped { .. }, .. })
+        );
         let before = self.state.clone();
-        if !self.append(proposer, command) || is_temporary || self.rng.chance(OVERRIDE_PERMILLE) {
+        if !self.append(proposer, command) || is_never_refused || self.rng.chance(OVERRIDE_PERMILLE) {
             return Ok(());
         }
 

@@ -86,7 +86,9 @@ impl HealthWorld {
     }
 
     fn try_a_remedy(&mut self, obstacles: &[(NodeId, VmId, Obstacle)]) -> Result<(), String> {
-        let with_remedy = obstacles.iter().find_map(|found| Some((found, found.2.remedy(&self.state)?)));
+        // The volumes of a VM that waits for its start are copied only after it.
+        let mut of_running = obstacles.iter().filter(|(_, vm, _)| self.state.vms[vm].phase.owner().is_some());
+        let with_remedy = of_running.find_map(|found| Some((found, found.2.remedy(&self.state)?)));
         // Sometimes the operator ignores it, so that problems pile up.
         let Some((found, remedy)) = with_remedy.filter(|_| self.rng.chance(500)) else { return Ok(()) };
         let command = match remedy {
