@@ -144,7 +144,12 @@ fn check_release(version: &str) {
     same("vm", &found.vms, spec);
     same("op", &found.operations, "id kind vm from to result report");
     same("snapshot", &found.snapshots, "name vm volumes taken usable");
-    same("node", &found.nodes, "id name address role labels ca_key rack");
+    same("node", &found.nodes, "id name address role labels rack");
+    // A second host gets the CA key by itself, so only those that had it are compared.
+    for node in found.nodes.iter().filter(|node| node["ca_key"] == true) {
+        let now: Value = cluster.pollux("n2", &["node", "show", node["name"].as_str().expect("it has a name")]).json();
+        assert_eq!(now["ca_key"], true, "{now}");
+    }
     same("user", &found.users, "name role key_since tags networks single_sign_on");
     for (user, key) in &found.keys {
         check_sign_in(&cluster, user, key);

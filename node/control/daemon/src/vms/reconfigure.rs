@@ -40,7 +40,7 @@ impl VmService {
         let state = self.cluster.current_state().await;
         let update = self.check_update(&state, find_vm(&state, name)?, request, false).await?;
         // No volumes are created for a change that would then be rejected.
-        let planned = self.simulate_update(&state, &update).await?;
+        let planned = self.volumes.simulate_with_nvram(&state, &update.new_nvram, |created| update.command(created))?;
         // The changes of a bulk action run side by side.
         let turn = self.healing.take_turn(&state, &planned).await;
         if turn.is_some() {
