@@ -77,7 +77,7 @@ fn failed_hotplug_changes_nothing(cluster: &TestCluster, guest: &TestGuestClient
         let vm: Value = cluster.run("n2", "vm show web").json();
         vm["nics"].as_array().map(Vec::len)
     };
-    let refused = cluster.run("n2", "vm nic add web br7");
+    let refused = cluster.run("n2", "vm nic add web br7 --allow-unprotected");
     refused.assert_refused(exit::CONFLICT, &["was not added to VM web", "br7"]);
     assert_eq!((nics(), list_devices(guest).as_str()), (Some(1), "vda eth0"));
     let refused = cluster.run("n2", "vm nic remove web br7");

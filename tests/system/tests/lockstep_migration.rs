@@ -136,7 +136,7 @@ fn commands_report_their_effect_on_protection() {
     assert!(why["troubles"].to_string().contains("volume replica add"), "{why}");
     let _ = cluster.run("n1", "node undrain n3").code(0);
     cluster.enable_lockstep("n1");
-    assert!(warns(&["volume", "replica", "remove", "data", &format!("n3:{POOL}")]));
+    assert!(warns(&["volume", "replica", "remove", "data", &format!("n3:{POOL}"), "--allow-unprotected"]));
 }
 
 /// The node that is killed during a migration.
