@@ -69,6 +69,11 @@ impl fmt::Display for ReservedIp {
 }
 
 impl Nic {
+    /// The addresses that it declares.
+    pub fn ip_claims(&self) -> impl Iterator<Item = IpClaim<'_>> {
+        self.guard.ips.iter().map(|ip| IpClaim { ip: *ip, network: Some((self.bridge.as_str(), self.vlans())) })
+    }
+
     /// The VLANs that it reaches.
     fn vlans(&self) -> Vec<RangeInclusive<u16>> {
         let untagged = if self.has_vlans() { self.vlan } else { Some(DEFAULT_VLAN) };
@@ -79,9 +84,7 @@ impl Nic {
 impl Vm {
     /// The addresses that its NICs declare, whether it runs or not.
     pub fn ip_claims(&self) -> impl Iterator<Item = IpClaim<'_>> {
-        self.spec.connected_nics().flat_map(|nic| {
-            nic.guard.ips.iter().map(|ip| IpClaim { ip: *ip, network: Some((nic.bridge.as_str(), nic.vlans())) })
-        })
+        self.spec.connected_nics().flat_map(Nic::ip_claims)
     }
 }
 

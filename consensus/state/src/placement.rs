@@ -263,7 +263,8 @@ impl<'a> VmScheduler<'a> {
         let is_there_or_coming = |vm: VmId| self.location(vm) == Some(node.id) || self.destination(vm) == Some(node.id);
         let other = related_vms(&self.anti_affinity, guest.id, &guest.placement.apart_from)
             .find(|vm| is_there_or_coming(*vm) && self.is_bound_by(guest, *vm))?;
-        Some(format!("it must run apart from VM {}, which is on {}", self.vm_name(other), node.name))
+        let is = if self.assigned.contains_key(&other) { "would be" } else { "is" };
+        Some(format!("it must run apart from VM {}, which {is} on {}", self.vm_name(other), node.name))
     }
 
     fn check_together(&self, guest: VmToPlace<'_>, node: &Node) -> Option<String> {
@@ -307,14 +308,19 @@ impl<'a> VmScheduler<'a> {
         }
 
         // A VM may stay where it is, and the memory of its secondary's copy or of its migration is already counted.
-        let is_there = |vm: &Vm| self.location(vm.id) == Some(node.id) || self.has_reserved(vm, node.id);
+        let is_counted = |vm: &Vm| uses_resources(vm) || self.assigned.contains_key(&vm.id);
+        let is_there =
+            |vm: &Vm| (is_counted(vm) && self.location(vm.id) == Some(node.id)) || self.has_reserved(vm, node.id);
         if self.existing_vm(guest).is_some_and(is_there) {
             None
         } else if needed > free {
             Some(format!("{} has {free} MiB of unallocated memory, and the VM needs {needed}", node.name))
         } else {
             // The figure changes by the second, and would make a new problem of each report.
-            Some(format!("too much of the unallocated memory of {} is in use", node.name))
+            Some(format!(
+                "{} has too little memory available, although enough of it is not allocated to VMs",
+                node.name
+            ))
         }
     }
 
@@ -605,9 +611,12 @@ fn check_has_qemu(node: &Node) -> Option<String> {
     Some(format!("{} has no QEMU", node.name))
 }
 
-/// The node that has the fewest blockers, with its first.
+/// The node that has the fewest blockers, with its first. Of equals, it is one that is only away: that can come back.
 fn nearest(nodes: impl Iterator<Item = (NodeId, Vec<PlacementBlocker>)>) -> Option<(NodeId, PlacementBlocker)> {
-    let (node, blockers) = nodes.min_by_key(|(_, blockers)| blockers.len())?;
+    let is_away =
+        |first: &PlacementBlocker| matches!(first.kind, PlacementBlockerKind::Drain | PlacementBlockerKind::Peer);
+    let (node, blockers) =
+        nodes.min_by_key(|(_, blockers)| (blockers.len(), !blockers.first().is_some_and(is_away)))?;
     Some((node, blockers.into_iter().next()?))
 }
 

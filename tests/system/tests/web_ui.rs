@@ -87,8 +87,10 @@ fn browser_screen_survives_migration_and_failover() {
     browser.wait_for_text("does not know this key");
     browser.sign_in();
     browser.wait_for_text("3 of 3");
+    let _ = cluster.run("n1", "cluster set --default-protection restart").code(0);
     let command = create_vm(&cluster, &browser);
-    let arguments = " web --iso 'First Disc.iso' --vcpus 1 --memory 64M --disk-size 8M --protect restart --nic br0";
+    assert_eq!(cluster.run("n1", "vm show web").json::<serde_json::Value>()["protection"], "restart");
+    let arguments = " web --iso 'First Disc.iso' --vcpus 1 --memory 64M --disk-size 8M --nic br0";
     assert!(command.ends_with(arguments), "{command}");
 
     // A new VM's screen has the keyboard focus.

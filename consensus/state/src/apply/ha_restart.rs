@@ -47,7 +47,7 @@ impl ClusterState {
         }
         let why = format!(
             "restart protection needs a replica of each volume on two nodes, but only one node has {}; `pollux volume \
-             replica add VOLUME NODE:POOL` adds another",
+             replica add VOLUME NODE:POOL` adds another, as does --add-replicas of `pollux vm protect`",
             unmirrored.join(", ")
         );
         Err(Refusal::invalid("protection", why))

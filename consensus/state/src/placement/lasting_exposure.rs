@@ -76,7 +76,13 @@ impl ClusterState {
             for (vm, obstacle) in scheduler.plan_failover(host.id).stays_down {
                 let is_volume = matches!(obstacle.kind, ObstacleKind::Volume(_));
                 let exposure = if is_volume { Exposure::NoRedundancy } else { Exposure::NoRoom };
-                record(vm, exposure, format!("if {} is lost, {}", host.name, obstacle.message));
+                // A mistyped bridge or file is missing everywhere.
+                let at_home = settled.vms.get(&vm).filter(|vm| !is_volume && vm.location() == host.id);
+                let reason = match at_home.and_then(|vm| facts.start_blocker(host, vm.next_start_spec())) {
+                    Some(blocker) => format!("even its own host {blocker}"),
+                    None => format!("if {} is lost, {}", host.name, obstacle.message),
+                };
+                record(vm, exposure, reason);
             }
         }
 

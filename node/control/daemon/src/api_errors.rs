@@ -47,7 +47,7 @@ pub(crate) fn refusal_error(refusal: &Refusal) -> ApiError {
         }
         Refusal::MemoryBudgetExceeded { node, vm, .. } => error(ErrorCode::LimitExceeded).node(node).vm(vm),
         Refusal::InsufficientMemory { node, vm, .. } => error(ErrorCode::InsufficientMemory).node(node).vm(vm).hint(
-            "nothing was changed; choose another node (`pollux node list`), stop another VM there, or allow \
+            "nothing was changed; choose another node (for a start, add --any-node), stop another VM there, or allow \
              overcommit: `pollux cluster set --memory-overcommit RATIO`",
         ),
         Refusal::LimitReached { .. } => error(ErrorCode::LimitExceeded),

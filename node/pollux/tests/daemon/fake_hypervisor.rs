@@ -63,6 +63,8 @@ pub(crate) struct FakeHostState {
     pub(crate) unplug_requests: u32,
     /// New disk sizes announced to running guests, in bytes.
     pub(crate) grown: Vec<u64>,
+    /// The addresses that the agent of each VM reports, by its name.
+    pub(crate) addresses: BTreeMap<String, Vec<std::net::IpAddr>>,
     /// Boot count per VM name. A migration does not count.
     pub(crate) boots: BTreeMap<String, u32>,
     /// The names of the VMs that have booted, in order.
@@ -271,6 +273,10 @@ impl ReplicableGuest for DaemonTestFakeGuest {
 
 #[async_trait]
 impl Guest for DaemonTestFakeGuest {
+    fn addresses(&self) -> Option<Vec<std::net::IpAddr>> {
+        self.hosts.state.borrow().addresses.get(&self.name).cloned()
+    }
+
     async fn resume(&self, _: Generation) -> Result<(), GuestResumeError> {
         if !self.runs.swap(true, Ordering::AcqRel) {
             self.print_to_console(b"ready\n");

@@ -139,3 +139,21 @@ fn a_role_for_a_tag_needs_a_choice_of_networks() {
     cluster.run("user set eve --tag shop --all-networks").success();
     cluster.run("user set eve --role admin").success();
 }
+
+#[test]
+fn a_team_cannot_declare_the_address_that_another_teams_guest_uses() {
+    let cluster = TestCluster::new(1);
+    cluster.set_fakes(|fakes| fakes.addresses.insert("payroll".into(), vec![[192, 0, 2, 10].into()]));
+    cluster.run("vm create payroll --kernel /boot/vmlinuz --nic br0 --wait").success();
+    cluster.run("vm create web --kernel /boot/vmlinuz --nic br0 --tag shop --no-start").success();
+    let ann = cluster.add_user("ann", "admin --tag shop --all-networks");
+
+    for words in
+        ["vm nic set web br0 --ip 192.0.2.10", "vm nic add web br0,ip=192.0.2.10", "vm set web --nic br0,ip=192.0.2.10"]
+    {
+        let refused = ann.run(words).failed(DENIED, &["another team uses 192.0.2.10"]);
+        assert!(!refused.err.contains("payroll"), "{refused:?}");
+    }
+    ann.run("vm nic set web br0 --ip 192.0.2.11").success();
+    ann.run("vm nic add web br0,vlan=20,ip=192.0.2.10").success();
+}

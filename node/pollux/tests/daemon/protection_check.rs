@@ -92,6 +92,7 @@ fn maintenance_needs_no_override() {
     let mut cluster = with_web();
     cluster.run("vm place web --only-on n1 --only-on n2").success();
     cluster.run("node drain n2").success();
+    cluster.wait_json("cluster status", |status| status["problems"].to_string().contains("pollux node undrain n2"));
     cluster.stop("n2");
     cluster.wait_down("n2");
 
@@ -171,7 +172,8 @@ fn start_on_any_node_leaves_a_home_that_is_full() {
     for name in ["a", "b"] {
         cluster.run(&format!("{} --wait", create(name, "n1"))).success();
     }
-    cluster.run("vm start late").failed(4, &["n1 has 0 MiB"]);
+    cluster.run("vm start late").failed(4, &["n1 has 0 MiB", "--any-node"]);
+    assert!(cluster.run("vm why late").success().out.contains("n1 has 0 MiB"));
     cluster.run("vm start late --any-node --wait").success();
     assert_ne!(cluster.json("vm show late")["node"], "n1");
 }

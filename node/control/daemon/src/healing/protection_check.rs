@@ -78,8 +78,11 @@ pub(crate) fn check_exposed(state: &ClusterState, exposed: &Exposed) -> Result<(
 
     let names = format_names("VM", vms.iter().map(|vm| vm.spec.name.as_str()));
     let message = format!("{names} would not survive the loss of a host: {}", exposed[&first.id]);
-    let hint = "nothing was changed; to do it anyway, add --allow-unprotected, or end the protection first: \
-        `pollux vm protect NAME none`";
+    let hint = format!(
+        "nothing was changed; to do it anyway, add --allow-unprotected. If VM {0} needs no protection: \
+         `pollux vm protect {0} none`",
+        first.spec.name
+    );
     let error = ApiError::new(ErrorCode::ProtectionAtRisk, message).hint(hint);
     Err(vms.iter().fold(error, |error, vm| error.vm(&vm.spec.name)))
 }

@@ -164,6 +164,7 @@ impl VmService {
 
         let full_spec = with_nvram(&spec, missing);
         full_spec.validate().map_err(|refusal| refusal_error(&refusal))?;
+        self.check_addresses_unused(state, &[], &spec.nics).await?;
         if let Some(protection) = named_protection {
             state.check_protection(&full_spec, protection).map_err(|refusal| refusal_error(&refusal))?;
         }

@@ -11,7 +11,7 @@ use pollux_state::{
     ip_claims::ReservedIp,
     nic_guard::{GuardMode, format_ip, parse_ip},
     vlan,
-    vm::Vm,
+    vm::{HotpluggableDevice, Nic, Vm},
 };
 
 use crate::{
@@ -19,6 +19,7 @@ use crate::{
     name_lookup::find_vm,
     peers::status_queries::StatusQuery,
     services::VmService,
+    visibility,
     vms::{
         device_resolution::find_nic,
         nic_conversions::{guard_change_from_api, guard_mode_from_api, parse_all, parse_mac},
@@ -33,9 +34,34 @@ impl VmService {
             return Err(ApiError::invalid("give `guard`, `allow`, `deny`, `add_ips` or `remove_ips`").vm(name));
         }
         let change = Box::new(guard_change_from_api(&request)?);
-        find_nic(vm, mac)?;
+        if let HotpluggableDevice::Nic(mut nic) = find_nic(vm, mac)? {
+            nic.guard.ips.extend(&change.add_ips);
+            self.check_addresses_unused(&state, &vm.spec.nics, &[nic]).await?;
+        }
         self.cluster.propose(VmCommand::ChangeNicGuard { vm: vm.id, mac: parse_mac(mac)?, change }.into()).await?;
         self.vm_view_by_name(name).await
+    }
+
+    /// Refuses a limited user's declaration of an address that another team's guest reports as its own: that guest
+    /// would be cut off. The log knows only the declared ones. `old` are the VM's NICs before the change.
+    pub(crate) async fn check_addresses_unused(
+        &self,
+        state: &ClusterState,
+        old: &[Nic],
+        new: &[Nic],
+    ) -> Result<(), ApiError> {
+        let known: Vec<_> = old.iter().flat_map(Nic::ip_claims).collect();
+        for claim in new.iter().flat_map(Nic::ip_claims).filter(|claim| !known.contains(claim)) {
+            let is_neighbor = |vm: &&Vm| !visibility::vm(vm) && vm.spec.connected_nics().any(|nic| claim.concerns(nic));
+            let statuses = StatusQuery::of_vms(state.vms.values().filter(is_neighbor)).send(&self.peers).await;
+            let address = format_ip(claim.ip);
+            if statuses.values().filter_map(|status| status.addresses.as_ref()).any(|used| used.contains(&address)) {
+                let message = format!("a VM of another team uses {address} on that network");
+                return Err(ApiError::new(ErrorCode::PermissionDenied, message)
+                    .hint("nothing was changed; choose another address, or ask a user without limits"));
+            }
+        }
+        Ok(())
     }
 
     pub(crate) async fn guard(&self) -> Result<GuardView, ApiError> {

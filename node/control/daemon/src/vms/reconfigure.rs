@@ -68,6 +68,7 @@ impl VmService {
         let state = self.cluster.current_state().await;
         let vm = find_vm(&state, name)?;
         let nic = self.build_nic(&state, request)?;
+        self.check_addresses_unused(&state, &[], std::slice::from_ref(&nic)).await?;
         self.change_device(vm, HotpluggableDevice::Nic(nic), HotplugAction::Add).await?;
         self.vm_view_by_name(name).await
     }
@@ -193,6 +194,7 @@ impl VmService {
         let full_spec = with_nvram(&next, nvram.iter().map(|volume| volume.kind));
         // Validate before creating any volume.
         full_spec.validate().map_err(|refusal| refusal_error(&refusal))?;
+        self.check_addresses_unused(state, &current.nics, &next.nics).await?;
         // A running VM must be able to restart on its host with the new settings.
         self.check_restartable(vm, &full_spec).await?;
         Ok(ValidatedVmUpdate { vm: vm.id, name: next.name, change, disks: next.disks, new_nvram: nvram })

@@ -194,7 +194,8 @@ pub(crate) async fn run(context: &CliContext, verb: CreateVmArgs) -> Result<(), 
     };
     if request.protection.is_none() && created.protection == pollux_api::Protection::None {
         note(&format!(
-            "VM {name} is not protected against the loss of its host; see `pollux vm protect {name} restart`"
+            "VM {name} is not protected against the loss of its host; `pollux vm protect {name} restart --add-replicas` \
+             protects it, or says why it cannot"
         ));
     }
     let wait_limit = if must_run { Some(timeout) } else { None };
