@@ -611,12 +611,11 @@ fn check_has_qemu(node: &Node) -> Option<String> {
     Some(format!("{} has no QEMU", node.name))
 }
 
-/// The node that has the fewest blockers, with its first. Of equals, it is one that is only away: that can come back.
+/// The node that has the fewest blockers, with its first. Of equals it is a drained one, which one command returns.
 fn nearest(nodes: impl Iterator<Item = (NodeId, Vec<PlacementBlocker>)>) -> Option<(NodeId, PlacementBlocker)> {
-    let is_away =
-        |first: &PlacementBlocker| matches!(first.kind, PlacementBlockerKind::Drain | PlacementBlockerKind::Peer);
+    let is_drain = |first: &PlacementBlocker| first.kind == PlacementBlockerKind::Drain;
     let (node, blockers) =
-        nodes.min_by_key(|(_, blockers)| (blockers.len(), !blockers.first().is_some_and(is_away)))?;
+        nodes.min_by_key(|(_, blockers)| (blockers.len(), !blockers.first().is_some_and(is_drain)))?;
     Some((node, blockers.into_iter().next()?))
 }
 

@@ -555,7 +555,7 @@ impl StateMachineProptestDriver {
                     (None, 0 | 1) => add_nfs_pool("nas"),
                     (None, 2) => add_ceph_pool("ceph"),
                     (Some(_), 0) => Command::ReportPoolPath { pool: target, is_lost: !action.one_in(3) },
-                    (Some(_), 1) if action.one_in(4) => {
+                    (Some(_), 1) if action.variant % 16 < 8 => {
                         Command::ReportServerSplit { pool: target, is_split: action.one_in(3) }
                     }
                     (Some(_), 1) => Command::ReportGracePeriod { pool: target, is_active: !action.one_in(3) },
