@@ -150,7 +150,7 @@ fn failed_pool_is_removed_with_the_snapshots_that_have_another_replica() {
     cluster.run("volume replica remove data@single n1:fast").success();
     cluster.run("pool remove n2:fast").failed(4, &["holds replicas of"]);
     let trouble = |name: &str| {
-        let snapshots = cluster.json("snapshot list --volume data");
+        let snapshots = cluster.json("snapshot list");
         snapshots.as_array().unwrap().iter().find(|snapshot| snapshot["name"] == name).unwrap()["trouble"].clone()
     };
     assert!(trouble("mirrored").is_null() && trouble("single") == "one copy");
