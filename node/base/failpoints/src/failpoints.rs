@@ -60,7 +60,7 @@ pub enum Failpoint {
     Announce,
     /// Owner: skips the middle page of an epoch, once: see [`once`].
     SkipPage,
-    /// Owner: forgets what the secondary's retained memory lacks, and allows no time for sampling; once: see [`once`].
+    /// Owner: forgets what the secondary's retained memory lacks, and allows no time for sampling: see [`is_armed`].
     ForgetTrace,
     /// Owner in lockstep: the secondary's standby has the devices that the guest is to have, and nothing else has been
     /// done.
@@ -173,6 +173,12 @@ mod held {
         consume(place.name())
     }
 
+    /// True for as long as a test has armed this place.
+    #[must_use]
+    pub fn is_armed(place: Failpoint) -> bool {
+        DIR.get().is_some_and(|dir| dir.join(place.name()).exists())
+    }
+
     /// Deletes a test's file. True if it was there.
     pub(crate) fn consume(name: &str) -> bool {
         DIR.get().is_some_and(|dir| fs::remove_file(dir.join(name)).is_ok())
@@ -207,10 +213,16 @@ mod held {
         false
     }
 
+    /// Always false in this build.
+    #[must_use]
+    pub fn is_armed(_: Failpoint) -> bool {
+        false
+    }
+
     /// Does nothing in this build.
     pub async fn at(_: Failpoint) {}
 }
 
 #[cfg(feature = "for-tests")]
 pub(crate) use held::consume;
-pub use held::{at, look_in, once};
+pub use held::{at, is_armed, look_in, once};

@@ -31,6 +31,10 @@ impl Level8Objects {
 pub(super) fn start_nfs(cluster: &TestCluster) -> LabStorage {
     let storage = LabStorage::start(cluster.lab(), LabStorageKind::Nfs).expect("NFS-Ganesha starts");
     let LabStorage::Nfs(nfs) = &storage else { unreachable!("that kind was asked for") };
+    // The files were made on a new XFS too. If only a `.meta` file got its old inode, its replica would look replaced.
+    for number in 0..16 {
+        std::fs::write(nfs.export().join(format!("placeholder-{number}")), "").expect("the export is writable");
+    }
     let files = Path::new(STATE_ROOT).join("n1/nfs-export/.");
     assert_succeeds(Command::new("cp").arg("--archive").arg(files).arg(nfs.export()));
     storage

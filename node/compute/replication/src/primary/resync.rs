@@ -161,7 +161,7 @@ impl PrimarySession {
         pages: &mut PageSet,
     ) -> Result<bool> {
         let mut deadline = Instant::now();
-        if failpoints::once(Failpoint::ForgetTrace) {
+        if failpoints::is_armed(Failpoint::ForgetTrace) {
             // This copy may have begun while the secondary was still down. Its reader then knows what the trace does.
             let mut forgotten = PageSet::empty(self.header.pages);
             self.guest.scan(reader, &mut forgotten).await.map_err(ReplicationError::Tracking)?;
