@@ -29,27 +29,30 @@ pub enum AddressError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MailSecurity {
     None,
+    /// STARTTLS if the server offers it, with any certificate (RFC 7435). Many relays have a self-signed one.
+    Opportunistic,
     StartTls,
     Tls,
 }
 
-/// A kind of encryption, with its name in a URL and its default port.
+/// A kind of encryption, with its prefix in an address and its default port.
 #[derive(Clone, Copy)]
 struct MailScheme {
     security: MailSecurity,
-    name: &'static str,
+    prefix: &'static str,
     port: u16,
 }
 
-const SMTP: MailScheme = MailScheme { security: MailSecurity::None, name: "smtp", port: 25 };
-const STARTTLS: MailScheme = MailScheme { security: MailSecurity::StartTls, name: "starttls", port: 587 };
-const SMTPS: MailScheme = MailScheme { security: MailSecurity::Tls, name: "smtps", port: 465 };
+const BARE: MailScheme = MailScheme { security: MailSecurity::Opportunistic, prefix: "", port: 25 };
+const SMTP: MailScheme = MailScheme { security: MailSecurity::None, prefix: "smtp://", port: 25 };
+const STARTTLS: MailScheme = MailScheme { security: MailSecurity::StartTls, prefix: "starttls://", port: 587 };
+const SMTPS: MailScheme = MailScheme { security: MailSecurity::Tls, prefix: "smtps://", port: 465 };
 
 impl MailScheme {
     fn named(name: &str) -> Result<Self, AddressError> {
         [SMTP, STARTTLS, SMTPS]
             .into_iter()
-            .find(|scheme| scheme.name.eq_ignore_ascii_case(name))
+            .find(|scheme| scheme.prefix.trim_end_matches("://").eq_ignore_ascii_case(name))
             .ok_or(AddressError::Server)
     }
 
@@ -60,7 +63,7 @@ impl MailScheme {
         } else if port == Some(STARTTLS.port) || has_login {
             STARTTLS
         } else {
-            SMTP
+            BARE
         }
     }
 }
@@ -69,7 +72,7 @@ pub(crate) struct MailServer {
     pub(crate) security: MailSecurity,
     pub(crate) host: Host,
     pub(crate) port: u16,
-    scheme: &'static str,
+    prefix: &'static str,
 }
 
 impl MailServer {
@@ -96,7 +99,7 @@ impl MailServer {
         if has_login && scheme.security == MailSecurity::None {
             return Err(AddressError::PlainLogin);
         }
-        Ok(Self { security: scheme.security, host, port: url.port().unwrap_or(scheme.port), scheme: scheme.name })
+        Ok(Self { security: scheme.security, host, port: url.port().unwrap_or(scheme.port), prefix: scheme.prefix })
     }
 }
 
@@ -125,9 +128,9 @@ pub fn parse(request: &AddNotifyChannel) -> Result<NotifyTarget, AddressError> {
     let from = from.clone().unwrap_or_else(|| format!("pollux@{domain}"));
     mailbox(&from)?;
 
-    let MailServer { scheme, host, port, .. } = MailServer::parse(server, login.is_some())?;
+    let MailServer { prefix, host, port, .. } = MailServer::parse(server, login.is_some())?;
     let to = mail.iter().map(|text| text.trim().to_owned()).collect();
-    Ok(NotifyTarget::Mail { to, from, server: format!("{scheme}://{host}:{port}"), login })
+    Ok(NotifyTarget::Mail { to, from, server: format!("{prefix}{host}:{port}"), login })
 }
 
 fn webhook_target(url: &str, format: Option<&pollux_api::WebhookFormat>) -> Result<NotifyTarget, AddressError> {
@@ -204,7 +207,7 @@ mod tests {
     #[test]
     fn port_and_login_select_the_encryption() {
         for (typed, has_login, stored) in [
-            ("mail.example.org", false, "smtp://mail.example.org:25"),
+            ("mail.example.org", false, "mail.example.org:25"),
             ("Mail.example.org ", true, "starttls://mail.example.org:587"),
             ("mail:25", true, "starttls://mail:25"),
             ("mail:587", false, "starttls://mail:587"),

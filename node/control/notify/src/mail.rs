@@ -37,11 +37,11 @@ pub(crate) async fn send(
     let mail = compose(from, to, message)?;
 
     let host = bare_host(&host);
-    let tls = if security == MailSecurity::Tls { Some(tls_parameters(host.clone()).await?) } else { None };
+    let tls = if security == MailSecurity::Tls { Some(tls_parameters(host.clone(), security).await?) } else { None };
     let mut connection =
         AsyncSmtpConnection::connect_tokio1((host.as_str(), port), Some(CONNECT_TIMEOUT), &hello, tls, None).await?;
-    if security == MailSecurity::StartTls {
-        connection.starttls(tls_parameters(host).await?, &hello).await?;
+    if security == MailSecurity::StartTls || (security == MailSecurity::Opportunistic && connection.can_starttls()) {
+        connection.starttls(tls_parameters(host, security).await?, &hello).await?;
     }
     if let Some((user, password)) = login {
         connection.auth(DEFAULT_MECHANISMS, &Credentials::new(user.clone(), password.0.clone())).await?;
@@ -89,6 +89,10 @@ async fn transfer(connection: &mut AsyncSmtpConnection, mail: &Message) -> Resul
 }
 
 /// Reads the host's trusted certificates, which must not block the runtime.
-async fn tls_parameters(host: String) -> Result<TlsParameters, DeliveryError> {
-    Ok(pollux_panics::spawn_blocking(|| TlsParameters::new(host)).await.map_err(io::Error::other)??)
+async fn tls_parameters(host: String, security: MailSecurity) -> Result<TlsParameters, DeliveryError> {
+    let trusts_any = security == MailSecurity::Opportunistic;
+    let parameters = TlsParameters::builder(host)
+        .dangerous_accept_invalid_certs(trusts_any)
+        .dangerous_accept_invalid_hostnames(trusts_any);
+    Ok(pollux_panics::spawn_blocking(|| parameters.build()).await.map_err(io::Error::other)??)
 }

@@ -52,8 +52,8 @@ pub(crate) struct NotifyAddArgs {
     /// A recipient; repeatable, or separated by commas.
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',', group = "kind", requires = "smtp")]
     mail: Vec<String>,
-    /// The mail server, as HOST or HOST:PORT. Port 465 uses TLS; port 587, or a login, STARTTLS. To choose, put
-    /// smtp://, starttls:// or smtps:// in front.
+    /// The mail server, as HOST or HOST:PORT. Port 465 uses TLS; port 587, or a login, STARTTLS; others
+    /// use it if they offer it. To choose, put smtp://, starttls:// or smtps:// in front.
     #[arg(long, value_name = "SERVER", conflicts_with = "webhook")]
     smtp: Option<String>,
     /// The sender; by default pollux@ and the domain of the first recipient.

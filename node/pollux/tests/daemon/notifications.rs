@@ -26,6 +26,19 @@ struct MailServer {
 
 impl MailServer {
     fn start(listen: SocketAddr, maildir: PathBuf) -> Self {
+        Self::with_options(listen, maildir, &[])
+    }
+
+    /// It has a self-signed certificate, and takes mail only after STARTTLS.
+    fn with_starttls(listen: SocketAddr, dir: &std::path::Path) -> Self {
+        let pem = dir.join("relay.pem").display().to_string();
+        let create = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -subj /CN=relay";
+        let created = Command::new("openssl").args(create.split(' ')).args(["-keyout", &pem, "-out", &pem]).output();
+        assert!(created.unwrap().status.success());
+        Self::with_options(listen, dir.join("mail"), &["--tlscert", &pem, "--tlskey", &pem])
+    }
+
+    fn with_options(listen: SocketAddr, maildir: PathBuf, options: &[&str]) -> Self {
         let mut command = Command::new("/usr/bin/python3");
         command
             .env("PYTHONPATH", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/daemon"))
@@ -39,7 +52,7 @@ impl MailServer {
             "--class",
             "picky_mailbox.PickyMailbox",
         ]);
-        let server = Self { process: command.arg(&maildir).spawn().unwrap(), maildir };
+        let server = Self { process: command.args(options).arg(&maildir).spawn().unwrap(), maildir };
         wait_until("the mail server", || TcpStream::connect(listen), Result::is_ok).unwrap();
         server
     }
@@ -83,6 +96,20 @@ pub(crate) fn serve_webhook() -> (SocketAddr, Arc<Mutex<Vec<NotificationMessage>
         }
     });
     (address, messages)
+}
+
+#[test]
+fn mail_is_encrypted_if_the_server_offers_that() {
+    let cluster = TestCluster::new(1);
+    let smtp = address(9);
+    let server = MailServer::with_starttls(smtp, cluster.dir());
+    for (name, scheme) in [("bare", ""), ("plain", "smtp://"), ("strict", "starttls://")] {
+        cluster.run(&format!("notify add {name} --mail {name}@example.org --smtp {scheme}{smtp}")).success();
+    }
+    cluster.run("notify test bare").success();
+    assert!(server.received().contains("X-RcptTo: bare@example.org"));
+    cluster.run("notify test plain").failed(4, &["STARTTLS"]);
+    cluster.run("notify test strict").failed(4, &["certificate"]);
 }
 
 #[test]
