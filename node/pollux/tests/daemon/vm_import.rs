@@ -123,7 +123,8 @@ fn an_ova_becomes_a_whole_vm() {
     shell(cluster.dir(), "cd web; sed -i /disk2/d web.ovf; tar --format=ustar -cf ../one.ova web.ovf web-disk1.vmdk");
     let created =
         cluster.run(&format!("vm create one --image {}/one.ova --no-cloud-init --no-start", cluster.dir().display()));
-    assert!(created.success().err.contains("ignores what the OVA asks for: UEFI, 2 vCPUs"));
+    assert!(created.success().err.contains("ignores what the OVA asks for: 2 vCPUs"));
+    assert!(cluster.json("vm show one")["firmware"].is_string());
 
     let added = cluster.run(&format!("image add one {}/one.ova", cluster.dir().display())).success();
     assert!(added.err.contains("2 vCPUs") && added.err.contains("not carried over: USB devices"), "{}", added.err);

@@ -150,6 +150,13 @@ pub(crate) async fn run(context: &CliContext, verb: CreateVmArgs) -> Result<(), 
     let given = request(verb, file.clone(), &here)?;
     let mut request = CreateVm::from(given.clone());
 
+    if let Some(import) = &image_import {
+        // The image replaces the volumes of the file.
+        request.volumes.clear();
+        let is_chosen = given.settings.firmware.is_some();
+        super::import::take_described_firmware(&import.image.path, &mut request, is_chosen).await;
+    }
+
     let mut clone = None;
     if let Some(image) = &medium.from {
         let clone_request = medium.clone_request(&context.client, image, given, mtu).await?;
@@ -158,10 +165,6 @@ pub(crate) async fn run(context: &CliContext, verb: CreateVmArgs) -> Result<(), 
             return show(context.format, &plan, |plan| describe(&name, plan));
         }
         clone = Some((image, clone_request));
-    }
-    if image_import.is_some() {
-        // The image replaces the volumes of the file.
-        request.volumes.clear();
     }
     let installs = !installer.isos.is_empty();
     if installs {

@@ -74,7 +74,7 @@ pub(crate) struct VmFromImageArgs {
 
 /// The image and the cloud-init disk of a new VM, checked as far as this program can.
 pub(crate) struct VmFromImagePlan {
-    image: NewVmImageSource,
+    pub(super) image: NewVmImageSource,
     seed: Option<Vec<u8>>,
 }
 
@@ -176,7 +176,6 @@ impl VmFromImagePlan {
     pub(crate) async fn execute(self, context: &CliContext, vm: CreateVm) -> Result<VmView, CliError> {
         let client = &context.client;
         let name = vm.name.clone();
-        super::import::note_ignored_settings(&self.image.path, &vm).await;
 
         let file = Box::pin(PreparedDisk::prepare(client, self.image.path, self.image.format)).await?;
         let image = NewVmImageSource { streamed_bytes: file.streamed_bytes(), path: file.path, ..self.image };

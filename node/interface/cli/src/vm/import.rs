@@ -345,17 +345,12 @@ fn summary(ImportMachine { vm, uuid, .. }: &ImportMachine, devices: Vec<(&'stati
     list(rows.into_iter().chain(devices))
 }
 
-/// Names the settings of an OVA or another description that `vm create --image` does not give to `vm`.
-pub(super) async fn note_ignored_settings(path: &str, vm: &CreateVm) {
+/// Gives `vm` the firmware of the OVA or other description from which `vm create --image` takes its disk, unless its
+/// user has chosen one. Names the settings that it does not get.
+pub(super) async fn take_described_firmware(path: &str, vm: &mut CreateVm, is_chosen: bool) {
     let lowercase = path.to_ascii_lowercase();
-    // Its description cannot be read without unpacking the archive.
-    if [".ova.gz", ".ova.xz", ".ova.zst", ".ova.bz2"].iter().any(|suffix| lowercase.ends_with(suffix)) {
-        note(
-            "--image takes only the disk, and ignores the OVA's settings, such as UEFI. `pollux vm import` keeps them.",
-        );
-        return;
-    }
-    let is_ova = lowercase.ends_with(".ova");
+    let is_ova =
+        [".ova", ".ova.gz", ".ova.xz", ".ova.zst", ".ova.bz2"].iter().any(|suffix| lowercase.ends_with(suffix));
     if !is_ova && !needs_other_files(&image_tool(), Path::new(path)) {
         return;
     }
@@ -363,6 +358,10 @@ pub(super) async fn note_ignored_settings(path: &str, vm: &CreateVm) {
     let Ok(VmSource { vm: ova, is_described: true, .. }) = VmSource::open(image_tool(), path, None, false).await else {
         return;
     };
+    if ova.uefi && !is_chosen {
+        vm.firmware = Firmware::Uefi;
+        vm.secure_boot.get_or_insert(ova.secure_boot);
+    }
 
     let mut ignored = Vec::new();
     let described = describe_firmware(ova.uefi, ova.secure_boot);
@@ -389,7 +388,7 @@ pub(super) async fn note_ignored_settings(path: &str, vm: &CreateVm) {
     if !ignored.is_empty() {
         let source = if is_ova { "OVA" } else { "description" };
         note(&format!(
-            "--image takes only the disk, and ignores what the {source} asks for: {}. `pollux vm import` keeps that.",
+            "--image takes only the disk and the firmware, and ignores what the {source} asks for: {}. `pollux vm import` keeps that.",
             ignored.join(", ")
         ));
     }
