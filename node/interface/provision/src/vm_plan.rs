@@ -73,6 +73,10 @@ impl VmUpdate<'_> {
 
         let mut wanted = resource.wanted(site, &inventory.images, current)?;
         self.keep_own_tags(&mut wanted);
+        // A new tag may give the VM to another team. Only the files of its site can add one and keep the VM.
+        if site.name.is_empty() && wanted.tags.iter().any(|tag| !current.tags.contains(tag)) {
+            wanted.managed_by.clear();
+        }
         // A team's file does not know the limits that an admin or a quota has put on its VM, and cannot lift them.
         if !inventory.own_tags.is_empty() {
             wanted.limits = current.limits.with_changes(wanted.limits);

@@ -153,12 +153,13 @@ fn a_vm_that_was_handed_over_is_not_pruned() {
         let rest = "kernel = '/boot/vmlinuz', start = false";
         let vm = |name| format!("volume.{name}.size = '1M'\nvm.{name} = {{ volumes = ['{name}'], {rest} }}\n");
         let own = format!("vm.own = {{ kernel = '/boot/vmlinuz', start = false, tags = [{tags}] }}");
-        format!("site = 'shop'\n{}{}{own}", vm("retagged"), vm("given"))
+        format!("site = 'shop'\n{}{}{}{own}", vm("retagged"), vm("merged"), vm("given"))
     };
     cluster.apply(&site(""), "").success();
     cluster.apply(&site("'hr'"), "").success();
 
     cluster.run("vm set retagged --add-tag hr").success();
+    cluster.apply("vm.merged.tags = ['hr']", "--merge").success();
     cluster.run("vm set given --managed-by office").success();
     cluster.run("volume detach retagged").success();
     assert_eq!(cluster.json("volume show given")["managed_by"], "office");
