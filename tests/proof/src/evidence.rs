@@ -41,6 +41,8 @@ pub enum SoakTestKind {
     Chaos,
     /// Simulated rebuilds and uplinks.
     Healing,
+    /// A simulated careless operator.
+    Health,
     /// Random faults in a lab with so many nodes.
     Lab(u8),
     /// Random faults in a lab whose hardware fails too.
@@ -119,6 +121,7 @@ impl SoakTestKind {
             Self::Cluster => "cluster",
             Self::Chaos => "chaos",
             Self::Healing => "healing",
+            Self::Health => "health",
             Self::Lab(_) | Self::HealingLab => "lab",
         }
     }
@@ -135,7 +138,9 @@ impl fmt::Display for SoakTestKind {
         match self {
             Self::Lab(nodes) => write!(f, "lab of {nodes} nodes"),
             Self::HealingLab => f.write_str("self-healing lab"),
-            Self::Protocol | Self::Volume | Self::Cluster | Self::Chaos | Self::Healing => f.write_str(self.name()),
+            Self::Protocol | Self::Volume | Self::Cluster | Self::Chaos | Self::Healing | Self::Health => {
+                f.write_str(self.name())
+            }
         }
     }
 }
@@ -152,7 +157,8 @@ impl FinishedSoakSlice {
             | SoakTestKind::Volume
             | SoakTestKind::Cluster
             | SoakTestKind::Chaos
-            | SoakTestKind::Healing => {
+            | SoakTestKind::Healing
+            | SoakTestKind::Health => {
                 return format!("deploy/sim {} --from {} --seeds {}", self.work.name(), self.from, self.seeds);
             }
         };

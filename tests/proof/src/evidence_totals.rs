@@ -115,9 +115,11 @@ impl<'a> EvidenceTotals<'a> {
         commit.date = &slice.date;
         match slice.work {
             SoakTestKind::Lab(_) | SoakTestKind::HealingLab => commit.real += slice.total(),
-            SoakTestKind::Protocol | SoakTestKind::Volume | SoakTestKind::Cluster | SoakTestKind::Healing => {
-                commit.simulated += slice.total()
-            }
+            SoakTestKind::Protocol
+            | SoakTestKind::Volume
+            | SoakTestKind::Cluster
+            | SoakTestKind::Healing
+            | SoakTestKind::Health => commit.simulated += slice.total(),
             // These test only who may inject a fault, and touch no VM.
             SoakTestKind::Chaos => {}
         }

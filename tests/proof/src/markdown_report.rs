@@ -255,6 +255,7 @@ fn describe(work: SoakTestKind) -> &'static str {
         SoakTestKind::Chaos => "simulates the permissions for fault injection, on nodes whose clocks differ",
         SoakTestKind::Lab(_) => "real daemons, QEMU and guests, while random admin commands run",
         SoakTestKind::Healing => "simulates rebuilds and lost uplinks; the hosts, pools and writers are models",
+        SoakTestKind::Health => "simulates a careless operator, and loses a host whenever the status says healthy",
         SoakTestKind::HealingLab => "six real nodes whose uplinks, pools and power fail, without admin commands",
     }
 }

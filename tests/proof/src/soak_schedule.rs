@@ -43,8 +43,8 @@ pub struct SoakTestRotation {
 impl SoakTestRotation {
     /// The next slice, with its length, if so much time is left; `None`: it is over.
     pub fn next(&mut self, left: Duration) -> Option<(SoakTestKind, Duration)> {
-        use SoakTestKind::{Chaos, Cluster, Healing, Protocol, Volume};
-        let all = [Protocol, Volume, Cluster, Chaos, Healing, self.lab];
+        use SoakTestKind::{Chaos, Cluster, Healing, Health, Protocol, Volume};
+        let all = [Protocol, Volume, Cluster, Chaos, Healing, Health, self.lab];
         // Durations are passed in whole seconds.
         let left = Duration::from_secs(left.as_secs());
         for _ in all {
@@ -85,9 +85,9 @@ mod tests {
 
     #[test]
     fn simulations_and_labs_take_turns() {
-        let turn = [("protocol", 1), ("volume", 1), ("cluster", 1), ("chaos", 1), ("healing", 1)];
-        assert_eq!(slices(None, 48), [&turn[..], &[("lab", 30)], &turn, &[("lab", 8)]].concat());
-        assert_eq!(slices(None, 7), [&turn[..], &turn[..2]].concat(), "a lab would hardly be up");
+        let turn = [("protocol", 1), ("volume", 1), ("cluster", 1), ("chaos", 1), ("healing", 1), ("health", 1)];
+        assert_eq!(slices(None, 50), [&turn[..], &[("lab", 30)], &turn, &[("lab", 8)]].concat());
+        assert_eq!(slices(None, 8), [&turn[..], &turn[..2]].concat(), "a lab would hardly be up");
     }
 
     #[test]

@@ -21,7 +21,7 @@ use tokio::{runtime, task::JoinSet, time};
 use crate::{cancellation_flag::ChaosRunCancellationFlag, judge::record::LinearizabilityResult};
 
 /// Nodes whose labels they write.
-const LABELLED: [&str; 2] = ["n1", "n2"];
+pub(crate) const LABELLED: [&str; 2] = ["n1", "n2"];
 /// Time between two requests of all of them together. Each change is an entry of the log.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(300);
 /// One in this many requests is a write.

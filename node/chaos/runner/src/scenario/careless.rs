@@ -2,13 +2,14 @@
 
 use rand::{RngExt, seq::IndexedRandom as _};
 
-use crate::cluster_status::inventory::{ClusterInventory, EXTRA_VOLUME, POOLS, split_args};
+use crate::{
+    cluster_status::inventory::{ClusterInventory, EXTRA_VOLUME, POOLS, split_args},
+    observe::label_linearizability::LABELLED,
+};
 
 /// A bridge that only some hosts have.
 pub(crate) const SIDE_BRIDGE: &str = "br9";
 const LABEL: &str = "ssd";
-/// The labels of the other nodes are the registers of the check for linearizability.
-const LABELLED: [&str; 2] = ["n3", "n4"];
 
 /// One thing that the operator does.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,8 +43,10 @@ pub fn draw(random: &mut impl RngExt, inventory: &ClusterInventory) -> Option<Ca
             let rules = [only_on, format!("--label {LABEL}"), format!("--apart-from {other_vm}"), String::new()];
             format!("vm place {vm} {}", rules.choose(random)?)
         }
-        10 if random.random() => format!("node set {} --label {LABEL}", LABELLED.choose(random)?),
-        10 => format!("node set {} --no-labels", LABELLED.choose(random)?),
+        // The labels of these nodes are the registers of the check for linearizability.
+        10 if LABELLED.contains(&node.as_str()) => return None,
+        10 if random.random() => format!("node set {node} --label {LABEL}"),
+        10 => format!("node set {node} --no-labels"),
         11 => format!("volume attach {EXTRA_VOLUME} --vm {vm}"),
         12 | 13 => format!("vm nic add {vm} {SIDE_BRIDGE}"),
         14 => format!("node drain {node} --deadline 90s"),
