@@ -139,7 +139,7 @@ fn jobs(ctx: PageRenderContext<'_>) -> Markup {
         (format!("backup-job-{}", job.name), cells)
     };
     let none = "None. A job backs VMs up to a repository on a schedule.";
-    table(["Name", "State", "Schedule", "Last backup", "Next run", ""], ctx.backup_jobs.iter().map(row), none)
+    table(["Name", "State", "Schedule", "Last success", "Next run", ""], ctx.backup_jobs.iter().map(row), none)
 }
 
 fn task_state(task: &BackupTaskView) -> Markup {

@@ -183,5 +183,5 @@ fn job_table(all: &[BackupJobView]) -> String {
             state,
         ]
     };
-    table(["NAME", "VMS", "REPOSITORY", "SCHEDULE", "KEEP", "NEXT", "LAST BACKUP", "STATE"], &[], all.iter().map(row))
+    table(["NAME", "VMS", "REPOSITORY", "SCHEDULE", "KEEP", "NEXT", "LAST SUCCESS", "STATE"], &[], all.iter().map(row))
 }
