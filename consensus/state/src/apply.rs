@@ -179,6 +179,9 @@ pub struct ClusterState {
     /// IP addresses that guests may use only if their NICs declare them.
     #[serde(default, skip_serializing_if = "ReservedIps::is_empty")]
     pub reserved_ips: alloc::sync::Arc<ReservedIps>,
+    /// When an upgrade began to count what the guards of its existing VMs would drop.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub guards_count_since: Option<crate::UnixMs>,
     /// Notification channels.
     #[serde(default, skip_serializing_if = "Notifications::is_unused")]
     pub notifications: Notifications,

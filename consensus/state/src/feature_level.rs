@@ -604,7 +604,7 @@ impl LogEntryApplier<'_> {
                 self.protect_backups_of_all_jobs();
             }
             if self.state.level < GUARDS_SINCE && common >= GUARDS_SINCE {
-                self.guard_vms_of_teams();
+                self.introduce_guards();
             }
             self.state.level = common;
             let text = format!("all nodes support level {common}; older versions of pollux can no longer participate");

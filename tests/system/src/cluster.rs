@@ -471,11 +471,11 @@ impl TestCluster {
     /// Takes the step that an upgrade leaves to an admin, as soon as the cluster has the level for it.
     ///
     /// # Panics
-    /// On timeout, or if a guest needs an exception.
+    /// On timeout.
     #[track_caller]
     pub fn decide_guards(&self) {
         self.wait_status("the level of guards", |cluster| cluster.level >= 9);
-        let _ = self.run("n1", "guard decide on").code(0);
+        let _ = self.run("n1", "guard decide on --force").code(0);
     }
 
     /// Waits until every node reports all nodes alive, ignoring other problems.

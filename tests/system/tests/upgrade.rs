@@ -2,7 +2,7 @@
 
 use std::{env, path::PathBuf};
 
-use pollux_system_tests::{SETTLE, TestCluster};
+use pollux_system_tests::{SETTLE, TestCluster, exit, wait_until};
 use serde_json::Value;
 
 /// The variable that names the directory in which `deploy/test --all` has the programs of the release before this one.
@@ -34,8 +34,10 @@ fn vm_migrates_between_successive_releases() {
         assert_eq!(guest.boot_id(), boot, "with {node} upgraded");
         assert!(cluster.status(aside).level >= level);
     }
-    cluster.decide_guards();
+    wait_until("the next level", || cluster.status("n1").level, |now| *now > level);
+    // The `cluster upgrade` of the previous release waits for this after its last host.
     cluster.wait_healthy();
+    cluster.run("n1", "guard decide on").assert_refused(exit::CONFLICT, &["less than an hour", "--force"]);
     cluster.wait_settled("n2");
 }
 

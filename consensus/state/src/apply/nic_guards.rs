@@ -5,7 +5,7 @@ use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 
 use super::{ApplyResult, EventSubject, LogEntryApplier};
 use crate::{
-    ClusterState,
+    ClusterState, UnixMs,
     access::AccessRole,
     access_scope::AccessScope,
     apply::changes::Baseline,
@@ -19,6 +19,10 @@ use crate::{
     vlan,
     vm::{Nic, Vm, VmSpec},
 };
+
+/// How long guards count after an upgrade before their findings say enough, in milliseconds. A router may advertise
+/// itself only every half hour.
+const FIRST_COUNT_MS: u64 = 3_600_000;
 
 impl ClusterState {
     /// Every IP address that is spoken for.
@@ -43,6 +47,12 @@ impl ClusterState {
         self.reserved_ips != earlier.reserved_ips
             || self.nodes.changed_since(&earlier.nodes).any(|(_, versions)| of_node(versions))
             || self.vms.changed_since(&earlier.vms).any(|(_, versions)| of_vm(versions))
+    }
+
+    /// The rest of the guards' first count after an upgrade, in milliseconds. `None`: it is over.
+    #[must_use]
+    pub fn first_count_ms_left(&self, now: UnixMs) -> Option<u64> {
+        self.guards_count_since?.saturating_add(FIRST_COUNT_MS).checked_sub(now)
     }
 
     /// The VMs with a NIC whose guard only counts.
@@ -92,11 +102,12 @@ impl LogEntryApplier<'_> {
         }
         let vms: Vec<VmId> = self.state.vms_with_undecided_guards().map(|vm| vm.id).collect();
         self.decide_guards_of(&vms, mode, "by a user's decision");
+        self.state.guards_count_since = None;
         Ok(ApplyOutcome::Done)
     }
 
-    /// Turns on the guards of the VMs that a team controls, as soon as all nodes can enforce them.
-    pub(crate) fn guard_vms_of_teams(&mut self) {
+    /// As soon as all nodes have guards, turns them on for the VMs that a team controls. The others begin to count.
+    pub(crate) fn introduce_guards(&mut self) {
         let access = &self.state.access;
         let users = access.users.values().map(|user| (user.role, &user.scope));
         let groups = access.single_sign_on.iter().flat_map(|settings| &settings.groups);
@@ -107,6 +118,9 @@ impl LogEntryApplier<'_> {
         let is_of_team = |vm: &&Vm| vm.spec.annotations().tags.iter().any(|tag| team_tags.contains(tag));
         let vms: Vec<VmId> = self.state.vms_with_undecided_guards().filter(is_of_team).map(|vm| vm.id).collect();
         self.decide_guards_of(&vms, GuardMode::On, "because users with limits control them");
+        if self.state.vms_with_undecided_guards().next().is_some() {
+            self.state.guards_count_since = Some(self.proposal.at);
+        }
     }
 
     fn decide_guards_of(&mut self, vms: &[VmId], mode: GuardMode, why: &str) {
@@ -221,6 +235,7 @@ pub(super) fn check_not_weakened(
 /// True if `ip` is spoken for on a network of `nic`, other than by the VMs within `scope`.
 fn is_claimed_by_others(state: &ClusterState, scope: &AccessScope, nic: &Nic, ip: IpNet) -> bool {
     let foreign_vms = state.vms.values().filter(|vm| !scope.covers(&vm.spec.annotations().tags));
-    let mut claims = state.cluster_ip_claims().chain(foreign_vms.flat_map(Vm::ip_claims));
+    let foreign_nics = foreign_vms.flat_map(present_and_next_nics);
+    let mut claims = state.cluster_ip_claims().chain(foreign_nics.flat_map(Nic::ip_claims));
     claims.any(|claim| claim.ip.contains(&ip) && claim.concerns(nic))
 }

@@ -99,6 +99,7 @@ fn same_except_outcomes(before: &ClusterState, after: &ClusterState) -> bool {
         recycle_bin,
         space_reservations,
         reserved_ips,
+        guards_count_since,
         images,
         shutdowns,
         last_follow_ups: _,
@@ -132,6 +133,7 @@ fn same_except_outcomes(before: &ClusterState, after: &ClusterState) -> bool {
         && *recycle_bin == after.recycle_bin
         && *space_reservations == after.space_reservations
         && *reserved_ips == after.reserved_ips
+        && *guards_count_since == after.guards_count_since
         && *images == after.images
         && *shutdowns == after.shutdowns
 }

@@ -131,8 +131,13 @@ fn an_upgrade_guards_the_vms_of_teams_and_leaves_the_others_to_an_admin() {
 
     cluster.restart_all_at(GUARDS_SINCE);
     assert_eq!(all(&cluster), ["on", "count"]);
+    let since = cluster.state.guards_count_since.unwrap();
+    let minutes_left = |minutes: u64| Some(cluster.state.first_count_ms_left(since + minutes * 60_000)? / 60_000);
+    assert_eq!([0, 59, 61].map(minutes_left), [Some(60), Some(1), None]);
+
     cluster.accept(N1, decide);
     assert_eq!(all(&cluster), ["on", "off"]);
+    assert_eq!(cluster.state.first_count_ms_left(since), None);
 }
 
 #[test]

@@ -88,6 +88,7 @@ fn guards_are_on_by_default_and_undecided_ones_are_a_problem() {
         ("vm nic set web br0 --remove-ip 192.0.2.6", "does not have 192.0.2.6"),
         ("vm nic add web br0,allow=mac=1", "mac=ADDRESS"),
         ("guard reserve br0,vlan=0 192.0.2.1", "BRIDGE,vlan=ID"),
+        ("guard reserve bro 192.0.2.1", "no host has reported a bridge bro"),
         ("guard reserve a/b 192.0.2.1", "bridge name"),
         ("guard release br0 192.0.2.16/28", "is not reserved"),
     ] {

@@ -116,6 +116,7 @@ impl ClusterReports {
         let found = [
             poisonous_entry::stuck_peer_problems(&state, &cluster.consensus.stuck_peers()),
             problems::collect(&state, &consensus, &nodes, quorum, &rehearsal.present),
+            Vec::from_iter(crate::vms::guards::undecided_problem(&state, cluster.wall.now())),
             storage::volume_problems(&state, &down, &pools),
             planned.problems,
             storage::failed_pool_problems(&state, &pools),

@@ -42,7 +42,6 @@ pub(crate) fn collect(
     problems.extend(crate::nodes::cluster_shutdown::problem(state));
     problems.extend(node_problems(state, nodes, &down, recovery));
     problems.extend(crate::nodes::uplink_monitor::problems(state, &down));
-    problems.extend(crate::vms::guards::undecided_problem(state));
     problems.extend(vm_problems(state, &down));
     problems.extend(memory_problems(state));
     problems.extend(voter_problem(nodes, quorum));

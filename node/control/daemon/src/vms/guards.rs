@@ -6,7 +6,7 @@ use pollux_api::{
     ApiError, DecideGuards, ErrorCode, GuardDropView, GuardView, Problem, ProblemCode, ReservedIps, SetNicGuard, VmView,
 };
 use pollux_state::{
-    ClusterState, Command, VmCommand,
+    ClusterState, Command, UnixMs, VmCommand,
     feature_level::GUARDS_SINCE,
     ip_claims::ReservedIp,
     nic_guard::{GuardMode, format_ip, parse_ip},
@@ -78,6 +78,12 @@ impl VmService {
         let state = self.cluster.current_state().await;
         let mode = guard_mode_from_api(request.guard);
         if mode == GuardMode::On && !request.force {
+            if let Some(ms) = state.first_count_ms_left(self.cluster.wall.now()) {
+                let message = "the guards have counted for less than an hour since the upgrade, and may have missed \
+                               a guest that needs an exception";
+                let hint = format!("nothing was changed; try again in {} min, or add --force", ms.div_ceil(60_000));
+                return Err(ApiError::new(ErrorCode::FailedPrecondition, message).hint(hint));
+            }
             let statuses = StatusQuery::of_vms(state.vms_with_undecided_guards()).send(&self.peers).await;
             let is_unknown = |vm: &&Vm| vm.phase.owner().is_some() && !statuses.contains_key(&vm.id);
             if let Some(vm) = state.vms_with_undecided_guards().find(is_unknown) {
@@ -102,7 +108,11 @@ impl VmService {
 
     pub(crate) async fn reserve_ips(&self, request: ReservedIps) -> Result<GuardView, ApiError> {
         let reserve = reserved_from_api(&request)?;
-        self.cluster.propose(Command::ReserveIps { reserve, release: BTreeSet::new() }).await?;
+        let state = self.cluster.current_state().await;
+        let command = Command::ReserveIps { reserve: reserve.clone(), release: BTreeSet::new() };
+        self.cluster.dry_run(&state, [&command])?;
+        reserve.first().map_or(Ok(()), |reserved| check_bridge_known(&state, &reserved.bridge))?;
+        self.cluster.propose(command).await?;
         self.guard().await
     }
 
@@ -119,10 +129,10 @@ impl VmService {
     }
 }
 
-/// The problem of guards that only count. Nobody can decide before all nodes are upgraded.
-pub(crate) fn undecided_problem(state: &ClusterState) -> Option<Problem> {
+/// The problem of guards that only count. Nobody can decide before all nodes are upgraded, and have counted for a while.
+pub(crate) fn undecided_problem(state: &ClusterState, now: UnixMs) -> Option<Problem> {
     let names: Vec<&str> = state.vms_with_undecided_guards().map(|vm| vm.spec.name.as_str()).collect();
-    if names.is_empty() || state.level < GUARDS_SINCE {
+    if names.is_empty() || state.level < GUARDS_SINCE || state.first_count_ms_left(now).is_some() {
         return None;
     }
     let vms = format_names("VM", names.iter().copied());
@@ -130,6 +140,18 @@ pub(crate) fn undecided_problem(state: &ClusterState) -> Option<Problem> {
     let todo = "turn the guards on with `pollux guard decide on`; it first checks that no running guest needs an \
                 exception";
     Some(Problem::new(ProblemCode::GuardUndecided, what, todo).vms(names))
+}
+
+/// Refuses a mistyped bridge, on which a reservation would protect nothing.
+fn check_bridge_known(state: &ClusterState, bridge: &str) -> Result<(), ApiError> {
+    let of_hosts = state.hosts().flat_map(|host| &host.capabilities.bridges);
+    let of_vms = state.vms.values().flat_map(|vm| &vm.spec.nics).map(|nic| &nic.bridge);
+    if of_hosts.chain(of_vms).any(|known| known == bridge) {
+        return Ok(());
+    }
+    Err(ApiError::invalid(format!("no host has reported a bridge {bridge}, and no VM uses it")).hint(
+        "nothing was changed; check its name with `pollux node show NODE`. If it is new, give a VM a NIC there first",
+    ))
 }
 
 fn reserved_from_api(ReservedIps { network, ips }: &ReservedIps) -> Result<BTreeSet<ReservedIp>, ApiError> {
