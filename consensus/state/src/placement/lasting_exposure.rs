@@ -34,8 +34,11 @@ impl ClusterState {
     /// False if the changes since `before` cannot expose a VM, as with new tags. That saves the rehearsal.
     #[must_use]
     pub fn may_expose_vms(&self, before: &Self) -> bool {
+        let is_unused = |(_, versions): (_, [Option<&Volume>; 2])| {
+            versions.iter().flatten().all(|volume| volume.attached_vm.is_none())
+        };
         let has_same_hosts = self.nodes.is_unchanged_since(&before.nodes)
-            && self.volumes.is_unchanged_since(&before.volumes)
+            && self.volumes.changed_since(&before.volumes).all(is_unused)
             && self.operations.is_unchanged_since(&before.operations)
             && self.settings == before.settings;
         let is_harmless =

@@ -13,8 +13,13 @@ pub fn allows_unprotected() -> Option<bool> {
     ALLOWS_UNPROTECTED.try_with(|allows| *allows).ok()
 }
 
+/// Runs a later part of a request's work with the word of that request.
+pub async fn run_with<T>(allows: bool, work: impl Future<Output = T>) -> T {
+    ALLOWS_UNPROTECTED.scope(allows, work).await
+}
+
 /// Handles a request with the override that its header gives.
 pub(crate) async fn read_header(request: Request, next: Next) -> Response {
     let allows = request.headers().get(ALLOW_UNPROTECTED_HEADER).is_some_and(|value| value == "true");
-    ALLOWS_UNPROTECTED.scope(allows, next.run(request)).await
+    run_with(allows, next.run(request)).await
 }

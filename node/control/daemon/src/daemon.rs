@@ -103,7 +103,8 @@ impl Daemon {
         let healing = Arc::new(HealingService {
             cluster: cluster.clone(),
             peers: peers.clone(),
-            checked_changes: Default::default(),
+            turns: Default::default(),
+            asking_for_turn: Default::default(),
         });
         let guests = Arc::new(LocalGuestService {
             cluster: cluster.clone(),

@@ -86,8 +86,10 @@ pub(crate) struct ConsoleService {
 pub(crate) struct HealingService {
     pub(crate) cluster: Arc<ClusterHandle>,
     pub(crate) peers: Arc<PeerClient>,
-    /// Held from the check of a user's change until its commit.
-    pub(crate) checked_changes: tokio::sync::Mutex<()>,
+    /// In use while this node leads.
+    pub(crate) turns: crate::healing::turn_queue::TurnQueue,
+    /// Held while this node waits for a turn.
+    pub(crate) asking_for_turn: tokio::sync::Mutex<()>,
 }
 
 /// Serves the RPCs about the guests that run on this node.

@@ -200,3 +200,21 @@ fn bulk_growth_does_not_count_twice_on_the_room_for_a_restart() {
     cluster.run("vm set --tag grow --memory 192M");
     assert_eq!(cluster.json("cluster status")["cannot_restart"], json!([]));
 }
+
+#[test]
+fn creations_on_different_nodes_do_not_count_twice_on_the_room_for_a_restart() {
+    let cluster = with_small_hosts();
+    cluster.run(&format!("{} --wait", create("ballast", "n3"))).success();
+    // n3 has room for the restart of one of them.
+    let rules = "--protect restart --only-on n3";
+    let codes = std::thread::scope(|scope| {
+        let creations = [("a", "n1"), ("b", "n2")].map(|(name, via)| {
+            let command = format!("{} {rules} --only-on n1", create(name, "n1"));
+            let cluster = &cluster;
+            scope.spawn(move || cluster.run_on(via, &command).code)
+        });
+        creations.map(|creation| creation.join().unwrap())
+    });
+    assert_eq!(codes.iter().filter(|code| **code == 0).count(), 1, "{codes:?}");
+    assert_eq!(cluster.json("vm list").as_array().unwrap().len(), 2);
+}

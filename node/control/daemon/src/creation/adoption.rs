@@ -74,8 +74,16 @@ impl CreationService {
         Ok(Some(NewVolume::new(name, size, NewReplicas::exactly(vec![record.id]), NewVolumeSource::Adopted(image))))
     }
 
+    /// Creates those of `volumes` that are adopted.
+    pub(super) async fn adopt_images(&self, volumes: &[NewVolume]) -> Result<(), ApiError> {
+        for volume in adopted(volumes) {
+            self.adopt(volume).await?;
+        }
+        Ok(())
+    }
+
     /// Creates the volume, and waits until its gateway has renamed the image.
-    pub(super) async fn adopt(&self, volume: &NewVolume) -> Result<(), ApiError> {
+    async fn adopt(&self, volume: &NewVolume) -> Result<(), ApiError> {
         let (_, ApplyOutcome::VolumeCreated(id)) = self.cluster.propose(volume.create_command()).await? else {
             return Err(ApiError::internal("unexpected outcome of adopting an image"));
         };
@@ -88,9 +96,10 @@ impl CreationService {
     /// Tells the user which disks a failed import has adopted.
     pub(super) fn note_adopted(&self, error: ApiError, volumes: &[NewVolume]) -> ApiError {
         let state = self.cluster.applied();
-        let adopted = volumes.iter().filter(|volume| matches!(volume.source, NewVolumeSource::Adopted(_)));
-        let names: Vec<&str> =
-            adopted.map(|volume| volume.name.as_str()).filter(|name| state.volume_named(name).is_some()).collect();
+        let names: Vec<&str> = adopted(volumes)
+            .map(|volume| volume.name.as_str())
+            .filter(|name| state.volume_named(name).is_some())
+            .collect();
         if names.is_empty() {
             return error;
         }
@@ -100,6 +109,10 @@ impl CreationService {
             names.join(", ")
         ))
     }
+}
+
+fn adopted(volumes: &[NewVolume]) -> impl Iterator<Item = &NewVolume> {
+    volumes.iter().filter(|volume| matches!(volume.source, NewVolumeSource::Adopted(_)))
 }
 
 /// Proxmox gives the disks of a template the names `base-ID-...`.

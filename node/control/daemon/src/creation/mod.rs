@@ -149,7 +149,7 @@ impl CreationService {
         VmCreationJournal::new(&self.dir, self.cluster.ids.next_id(), name)
     }
 
-    /// Creates each volume with the content of its source.
+    /// Creates each volume with the content of its source, except the adopted ones.
     async fn fill_volumes(
         &self,
         volumes: &[NewVolume],
@@ -165,7 +165,6 @@ impl CreationService {
         let mut has_clones = false;
         let mut seeds = Vec::new();
         let mut streamed = Vec::new();
-        let mut adopted = Vec::new();
         for volume in volumes {
             match &volume.source {
                 NewVolumeSource::Blank => unfinished.push(self.create_empty(volume, journal).await?),
@@ -180,7 +179,7 @@ impl CreationService {
                 }
                 NewVolumeSource::File(file) => Box::pin(self.import_file(file, volume, job, journal)).await?,
                 NewVolumeSource::Stream { bytes } => streamed.push((volume, *bytes)),
-                NewVolumeSource::Adopted(_) => adopted.push(volume),
+                NewVolumeSource::Adopted(_) => {}
             }
         }
 
@@ -192,10 +191,6 @@ impl CreationService {
         }
         if let Some(content) = content {
             Box::pin(self.receive_disks(content, &streamed, job, journal)).await?;
-        }
-        // Last, because it cannot be undone.
-        for volume in adopted {
-            Box::pin(self.adopt(volume)).await?;
         }
         Ok(())
     }

@@ -1,6 +1,7 @@
 //! Validates a VM together with its new volumes, and creates it after them.
 
 use pollux_api::{ApiError, Blocker, CreateVm, ErrorCode, VmLimits, VmPlacementPriority, VmView};
+use pollux_http::protection_override;
 use pollux_state::{ClusterState, smbios_uuid::SmbiosUuid};
 
 use super::{CreationJob, NewVolume, close_files};
@@ -10,6 +11,11 @@ use crate::{
     storage::{nvram::FIRMWARE, vm_creation_journal::VmCreationJournal},
     vms::create_vm::ValidatedNewVm,
 };
+
+/// The refusals of a start for lack of memory: for the VM itself, for the restart of a protected VM, or of another
+/// team's.
+const MEMORY_REFUSALS: [ErrorCode; 3] =
+    [ErrorCode::InsufficientMemory, ErrorCode::ProtectionAtRisk, ErrorCode::PermissionDenied];
 
 /// A VM to create.
 pub(crate) struct NewVm {
@@ -24,6 +30,8 @@ pub(crate) struct NewVm {
     pub(crate) uuid: Option<SmbiosUuid>,
     /// True if its new UEFI variables get entries for the usual boot loaders.
     pub(crate) needs_boot_entries: bool,
+    /// What the request has said about exposing VMs. The job that creates the VM runs outside of it.
+    pub(crate) allows_unprotected: bool,
 }
 
 /// A VM that the cluster would accept.
@@ -41,6 +49,7 @@ impl NewVm {
             volumes,
             uuid: None,
             needs_boot_entries: false,
+            allows_unprotected: protection_override::allows_unprotected().unwrap_or(true),
         }
     }
 }
@@ -62,7 +71,9 @@ impl CreationService {
             self.fill_volumes(&plan.new.volumes, &mut job, &mut journal).await?;
             job.set_phase("creating");
             let request = self.create_nvram(&plan, &mut journal).await?;
-            self.commit_vm(request, plan.new.uuid, &journal).await
+            // Last, because it cannot be undone.
+            Box::pin(self.adopt_images(&plan.new.volumes)).await?;
+            self.commit_vm(request, &plan.new, &journal).await
         };
         let result = contain_job(creating).await.map_err(|error| self.note_adopted(error, &plan.new.volumes));
         close_files(plan.new.volumes).await;
@@ -96,7 +107,7 @@ impl CreationService {
     async fn commit_vm(
         &self,
         request: CreateVm,
-        uuid: Option<SmbiosUuid>,
+        wanted: &NewVm,
         journal: &VmCreationJournal,
     ) -> Result<VmView, ApiError> {
         // Whether its node can start it is not asked again. That was checked before the copy; anything missing since
@@ -107,15 +118,18 @@ impl CreationService {
             self.volumes.set_managed_by(volume, &request.managed_by).await?;
         }
 
-        let (mut new, blocker) = match Box::pin(self.vms.validate_new_vm(&state, request.clone())).await {
+        let _turn = if request.start { self.vms.healing.take_turn().await } else { None };
+        let state = self.cluster.applied();
+        let validating = Box::pin(self.vms.validate_new_vm(&state, request.clone()));
+        let (mut new, blocker) = match protection_override::run_with(wanted.allows_unprotected, validating).await {
             // Other VMs have taken the memory during the copy, which is not thrown away for that.
-            Err(error) if error.code == ErrorCode::InsufficientMemory => {
+            Err(error) if MEMORY_REFUSALS.contains(&error.code) => {
                 let stopped = Box::pin(self.vms.validate_new_vm(&state, CreateVm { start: false, ..request })).await?;
                 (stopped, Some(Blocker::new("memory", error.message)))
             }
             validated => (validated?, None),
         };
-        new.spec.uuid = uuid;
+        new.spec.uuid = wanted.uuid;
         // The reply tells the user what keeps the VM from starting.
         let waits_for = blocker.or_else(|| new.shutdown_blocker()).map(|blocker| vec![blocker]);
         let created = Box::pin(self.vms.commit_new_vm(new)).await?;

@@ -5,3 +5,5 @@ pub(crate) mod protection_check;
 pub(crate) mod rehearsal;
 pub(crate) mod settings;
 pub(crate) mod status;
+pub(crate) mod turn_queue;
+mod turns;

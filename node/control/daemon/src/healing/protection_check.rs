@@ -9,7 +9,6 @@ use pollux_state::{
     id::{OpId, VmId},
     placement::HostFacts,
 };
-use tokio::sync::MutexGuard;
 
 use crate::{name_list_format::format_names, services::HealingService, visibility};
 
@@ -26,17 +25,11 @@ impl HealingService {
         }
         let facts = self.lasting_facts(&planned).await;
 
-        // The starts of a bulk action run side by side, and must not all count on the same spare memory.
-        let _turn = self.checked_changes.lock().await;
+        let _turn = self.take_turn().await;
         let before = self.cluster.applied();
         let after = self.cluster.dry_run(&before, [&command])?;
         check_exposed(&after, &newly_exposed(&before, &after, facts).await?)?;
         Ok(self.cluster.propose(command).await?.0)
-    }
-
-    /// Waits until no other change from this node can count on the same spare memory. `None`: this one needs none.
-    pub(crate) async fn take_turn(&self, before: &ClusterState, after: &ClusterState) -> Option<MutexGuard<'_, ()>> {
-        if after.may_expose_vms(before) { Some(self.checked_changes.lock().await) } else { None }
     }
 
     /// Refuses a change from `before` to `after` that exposes a protected VM.

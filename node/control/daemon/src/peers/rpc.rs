@@ -38,6 +38,8 @@ pub(crate) struct HostSuitability {
 const RPC_MS_MAX: u64 = 1_000;
 /// Timeout for checking whether a node could run a VM, which queries QEMU, in milliseconds.
 const CHECK_MS_MAX: u64 = 5_000;
+/// Timeout for the turns of the changes that other nodes have queued, in milliseconds.
+const TURNS_MS_MAX: u64 = 20_000;
 /// Timeout for a sample, in milliseconds: more than the sum of the source's own timeouts.
 const SAMPLE_MS_MAX: u64 = 12_000;
 /// Timeout for adding a pool, which is inspected and committed, in milliseconds.
@@ -144,6 +146,10 @@ rpcs! {
     CanRun(spec: VmSpec) -> Vec<Blocker>, CHECK_MS_MAX, Again, Local;
     /// Those of these requirements that the host does not meet, each with the reason.
     Suitability(required: Vec<HostRequirement>) -> HostSuitability, RPC_MS_MAX, Again, Local;
+    /// Waits until the changes that have asked before are committed or refused.
+    TakeTurn(id: OpId) -> (), TURNS_MS_MAX, Again, Local;
+    /// Lets the next change go on.
+    EndTurn(id: OpId) -> (), RPC_MS_MAX, Again, Local;
     /// Samples a VM and the link to `to`, for a migration forecast.
     Sample(vm: VmId, to: NodeId) -> Result<MigrationForecastSample, RemoteError>, SAMPLE_MS_MAX, Again, Recent;
     /// Capacity and usage of the node's pools.

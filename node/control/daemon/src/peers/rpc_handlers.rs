@@ -152,6 +152,14 @@ async fn dispatch(daemon: &Daemon, rpc: RpcRequest) -> Result<Bytes, RemoteError
             let unmet = unmet.map(|(requirement, blocker)| (requirement, blocker.what)).collect();
             json::<ask::Suitability>(&super::rpc::HostSuitability { unmet, available_mib: hypervisor.available_mib() })
         }
+        RpcRequest::TakeTurn(id) => {
+            daemon.healing.turns.wait_for(id).await;
+            json::<ask::TakeTurn>(&())
+        }
+        RpcRequest::EndTurn(id) => {
+            daemon.healing.turns.end(id);
+            json::<ask::EndTurn>(&())
+        }
         RpcRequest::Sample(vm, to) => json::<ask::Sample>(&for_peer(handle_sample(&daemon.guests, vm, to).await)),
         RpcRequest::Pools => json::<ask::Pools>(&storage::local_usage(&daemon.local).await),
         RpcRequest::SharedPools => json::<ask::SharedPools>(&storage::shared_usage(&daemon.local)),

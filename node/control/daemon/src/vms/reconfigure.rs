@@ -41,13 +41,7 @@ impl VmService {
         let update = self.check_update(&state, find_vm(&state, name)?, request, false).await?;
         // No volumes are created for a change that would then be rejected.
         let planned = self.volumes.simulate_with_nvram(&state, &update.new_nvram, |created| update.command(created))?;
-        // The changes of a bulk action run side by side.
-        let turn = self.healing.take_turn(&state, &planned).await;
-        if turn.is_some() {
-            self.simulate_update(&self.cluster.applied(), &update).await?;
-        }
-        self.commit_update(&update).await?;
-        drop(turn);
+        self.commit_update(&update, &state, &planned).await?;
         self.vm_view_by_name(&update.name).await
     }
 
@@ -211,7 +205,18 @@ impl VmService {
         Ok(after)
     }
 
-    pub(crate) async fn commit_update(&self, update: &ValidatedVmUpdate) -> Result<(), ApiError> {
+    /// Commits a change that was planned from `before` to `after`, unless it exposes a protected VM.
+    pub(crate) async fn commit_update(
+        &self,
+        update: &ValidatedVmUpdate,
+        before: &ClusterState,
+        after: &ClusterState,
+    ) -> Result<(), ApiError> {
+        let _turn;
+        if after.may_expose_vms(before) {
+            _turn = self.healing.take_turn().await;
+            self.simulate_update(&self.cluster.applied(), update).await?;
+        }
         self.volumes.propose_with_nvram(&update.new_nvram, |created| update.command(created)).await?;
         // Turning lockstep off ends the pair a moment later. The user's next request must not race with that.
         if update.change.protection.is_some_and(|protection| protection != pollux_state::vm::Protection::Lockstep) {

@@ -41,12 +41,13 @@ impl VmService {
         // A complete definition was reduced to its changes against this state, so it needs the same comparison.
         let conditional = request.revision.is_some() || (is_complete && state.level >= CONDITIONAL_CHANGES_SINCE);
         let update = self.check_update(&state, vm, settings, conditional).await?;
-        let plan = plan(&state, &self.simulate_update(&state, &update).await?, &update.name)?;
+        let planned = self.simulate_update(&state, &update).await?;
+        let plan = plan(&state, &planned, &update.name)?;
 
         if request.dry_run {
             return Ok(VmPlan { revision: Some(before.revision), ..plan });
         }
-        self.commit_update(&update).await?;
+        self.commit_update(&update, &state, &planned).await?;
         Ok(plan)
     }
 
