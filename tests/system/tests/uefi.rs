@@ -155,6 +155,9 @@ fn long_variables_live_in_their_volume_and_never_block_guest() {
         cluster.vm("n1", "web").unsaved.ok_or_else(|| "not yet".to_owned())
     });
     assert!(unsaved.contains("volume other: not saved for"), "{unsaved}");
+    for command in ["vm stop web", "vm restart web"] {
+        cluster.run("n1", command).assert_refused(exit::CONFLICT, &["would lose changes", "--force"]);
+    }
     assert_eq!(cluster.vm("n1", "web").runtime, "running");
     cluster.resume("n2");
     wait_for("that to be over", SETTLE, || cluster.vm("n1", "web").unsaved.map_or(Ok(()), Err));

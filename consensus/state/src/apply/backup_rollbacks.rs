@@ -2,13 +2,12 @@
 
 use alloc::{format, string::String, vec::Vec};
 
-use super::{ApplyResult, LogEntryApplier, nic_guards::take_over_guards, restores::check_restored};
+use super::{ApplyResult, LogEntryApplier, restores::check_restored};
 use crate::{
     backup::{BackupTaskId, BackupTaskResult, BackupWork},
     command::{ApplyOutcome, Refusal},
     id::{Generation, PoolId, VmId, VolumeId},
     limits::REPLICAS_MAX,
-    nic_guard::NicGuard,
     recycle_bin::Deleted,
     vm::{DiskRole, Vm, VmSpec},
 };
@@ -136,12 +135,13 @@ fn with_hardware_of(restored: &VmSpec, current: &VmSpec) -> VmSpec {
         limits: current.limits.clone(),
         annotations: current.annotations.clone(),
         uuid: restored.uuid.or(current.uuid),
+        // The backup's networks may be another team's by now.
+        nics: current.nics.clone(),
         ..restored.clone()
     };
-    // The task has no user whose limits could be checked, so a backup brings back no exception of a guard.
+    // The restored guest may have no driver for a newer model.
     for nic in &mut spec.nics {
-        *nic.guard = NicGuard::ON;
+        nic.model = restored.nics.iter().find(|old| old.mac == nic.mac).map_or(nic.model, |old| old.model);
     }
-    take_over_guards(&mut spec, current);
     spec
 }

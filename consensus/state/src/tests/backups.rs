@@ -516,14 +516,16 @@ fn rollback_spares_a_vm_that_has_run_since_the_request() {
 }
 
 #[test]
-fn rollback_brings_back_no_exception_of_a_guard() {
+fn rollback_brings_back_no_network_and_no_exception_of_a_guard() {
     let (mut cluster, volume, mut swap) = with_rollback();
     deliver_all_data(&mut cluster, volume);
     let BackupCommand::RollBackVm { spec, .. } = &mut swap else { unreachable!() };
     spec.nics[0].guard.mode = crate::nic_guard::GuardMode::Off;
+    spec.nics[0].vlan = Some(10);
+    let nics = cluster.web().spec.nics.clone();
 
     cluster.accept(N1, swap);
-    assert_eq!(*cluster.web().spec.nics[0].guard, crate::nic_guard::NicGuard::ON);
+    assert_eq!(cluster.web().spec.nics, nics);
 }
 
 #[test]

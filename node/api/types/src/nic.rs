@@ -63,8 +63,8 @@ impl CreateNic {
     }
 
     /// The NICs of a complete definition, in which an omitted setting has its default, in the form that a VM with the
-    /// `current` NICs would report. Two omissions keep the current setting: declared addresses, which protect the VM,
-    /// and a guard that only counts, since an old file knows nothing of what its guest needs.
+    /// `current` NICs would report. Some omissions keep the current setting: VLANs and declared addresses, which
+    /// protect the VM, and a guard that only counts, since an old file knows nothing of what its guest needs.
     #[must_use]
     pub fn defined_over(nics: Vec<Self>, current: &[Self]) -> Vec<Self> {
         let connections = predecessors(&nics, current);
@@ -72,6 +72,8 @@ impl CreateNic {
             if let Some(old) = old {
                 nic.guard = nic.guard.or(old.guard.filter(|mode| *mode == GuardMode::Count));
                 nic.ips = nic.ips.or_else(|| old.ips.clone());
+                nic.vlan = nic.vlan.or(old.vlan);
+                nic.trunk = nic.trunk.or_else(|| old.trunk.clone());
             }
             nic.without_defaults()
         };
@@ -90,13 +92,19 @@ impl CreateNic {
         self
     }
 
-    /// Names the defaults of the two settings that [`Self::defined_over`] would otherwise take from a `current` NIC.
-    pub fn name_guard_defaults(&mut self, current: &[Self]) {
+    /// Names the defaults of the settings that [`Self::defined_over`] would otherwise take from a `current` NIC.
+    pub fn name_kept_defaults(&mut self, current: &[Self]) {
         if current.iter().any(|old| old.guard == Some(GuardMode::Count)) {
             self.guard.get_or_insert(GuardMode::On);
         }
         if current.iter().any(|old| old.ips.is_some()) {
             self.ips.get_or_insert_default();
+        }
+        if current.iter().any(|old| old.vlan.is_some()) {
+            self.vlan.get_or_insert(0);
+        }
+        if current.iter().any(|old| old.trunk.is_some()) {
+            self.trunk.get_or_insert_default();
         }
     }
 
@@ -177,9 +185,13 @@ mod tests {
     }
 
     #[test]
-    fn a_complete_definition_keeps_only_addresses_and_undecided_guards() {
-        let bridges = nics(json!([{ "bridge": "br0" }, { "bridge": "br1" }, { "bridge": "br1" }]));
-        let expected = json!([{ "bridge": "br0", "ips": ["192.0.2.1"] }, { "bridge": "br1", "guard": "count" }, { "bridge": "br1" }]);
+    fn a_complete_definition_keeps_only_vlans_addresses_and_undecided_guards() {
+        let bridges = nics(json!([{ "bridge": "br0" }, { "bridge": "br1" }, { "bridge": "br1", "vlan": 0 }]));
+        let expected = json!([
+            { "bridge": "br0", "vlan": 20, "ips": ["192.0.2.1"] },
+            { "bridge": "br1", "vlan": 30, "trunk": "40-49", "guard": "count" },
+            { "bridge": "br1" },
+        ]);
         assert_eq!(CreateNic::defined_over(bridges, &current()), nics(expected));
     }
 }

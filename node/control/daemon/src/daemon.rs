@@ -103,8 +103,8 @@ impl Daemon {
         let healing = Arc::new(HealingService {
             cluster: cluster.clone(),
             peers: peers.clone(),
-            turns: Default::default(),
-            asking_for_turn: Default::default(),
+            own_turns: Default::default(),
+            cluster_turns: Default::default(),
         });
         let guests = Arc::new(LocalGuestService {
             cluster: cluster.clone(),

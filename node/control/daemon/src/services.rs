@@ -86,10 +86,10 @@ pub(crate) struct ConsoleService {
 pub(crate) struct HealingService {
     pub(crate) cluster: Arc<ClusterHandle>,
     pub(crate) peers: Arc<PeerClient>,
-    /// In use while this node leads.
-    pub(crate) turns: crate::healing::turn_queue::TurnQueue,
-    /// Held while this node waits for a turn.
-    pub(crate) asking_for_turn: tokio::sync::Mutex<()>,
+    /// The changes that users have asked this node for.
+    pub(crate) own_turns: crate::healing::turn_queue::TurnQueue,
+    /// The first of those of each node, while this one leads.
+    pub(crate) cluster_turns: crate::healing::turn_queue::TurnQueue,
 }
 
 /// Serves the RPCs about the guests that run on this node.

@@ -23,6 +23,8 @@ pub enum DeliveryError {
     Address(#[from] AddressError),
     #[error(transparent)]
     Smtp(#[from] lettre::transport::smtp::Error),
+    #[error("the server offers STARTTLS, which fails: {0}. To do without, put smtp:// before its address")]
+    OfferedTls(lettre::transport::smtp::Error),
     #[error("cannot compose the mail: {0}")]
     Mail(#[from] lettre::error::Error),
     #[error("the HTTP exchange failed: {0}")]
@@ -55,6 +57,7 @@ impl DeliveryError {
             | Self::Recipients(_)
             | Self::Connect(_)
             | Self::Address(_)
+            | Self::OfferedTls(_)
             | Self::Mail(_)
             | Self::Request(_) => false,
         }

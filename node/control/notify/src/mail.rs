@@ -40,8 +40,10 @@ pub(crate) async fn send(
     let tls = if security == MailSecurity::Tls { Some(tls_parameters(host.clone(), security).await?) } else { None };
     let mut connection =
         AsyncSmtpConnection::connect_tokio1((host.as_str(), port), Some(CONNECT_TIMEOUT), &hello, tls, None).await?;
-    if security == MailSecurity::StartTls || (security == MailSecurity::Opportunistic && connection.can_starttls()) {
+    if security == MailSecurity::StartTls {
         connection.starttls(tls_parameters(host, security).await?, &hello).await?;
+    } else if security == MailSecurity::Opportunistic && connection.can_starttls() {
+        connection.starttls(tls_parameters(host, security).await?, &hello).await.map_err(DeliveryError::OfferedTls)?;
     }
     if let Some((user, password)) = login {
         connection.auth(DEFAULT_MECHANISMS, &Credentials::new(user.clone(), password.0.clone())).await?;

@@ -65,7 +65,7 @@ pub(crate) struct ApplyArgs {
     /// Delete such volumes too, including the disks of those VMs.
     #[arg(long, requires = "prune")]
     prune_volumes: bool,
-    /// Skip the confirmation of deletions.
+    /// Skip the confirmation of deletions, and of taking disks from running VMs.
     #[arg(long)]
     yes: bool,
 }
@@ -94,6 +94,10 @@ pub(crate) async fn run(context: &CliContext, verb: ApplyArgs) -> Result<(), Cli
     }
     if !verb.yes {
         confirm_deletions(&site.name, &steps)?;
+        // With --merge, only a file that lists the disks takes one away.
+        if !verb.merge {
+            steps.iter().try_for_each(confirm_unplugging)?;
+        }
     }
     let report = |step: &Step| {
         if context.format == OutputFormat::Table {
@@ -112,6 +116,14 @@ fn confirm_deletions(site: &str, steps: &[Step]) -> Result<(), CliError> {
         return Ok(());
     }
     confirm(&format!("These will be deleted: {}.", objects.join(", ")), "site", site, "once you have read the plan")
+}
+
+fn confirm_unplugging(Step { name, unplugged_volumes, .. }: &Step) -> Result<(), CliError> {
+    if unplugged_volumes.is_empty() {
+        return Ok(());
+    }
+    let what = format!("VM {name} is running, and will lose these disks: {}.", unplugged_volumes.join(", "));
+    confirm(&what, "VM", name, "once the guest has unmounted them")
 }
 
 fn step_result_text(step: &Step) -> String {

@@ -54,7 +54,7 @@ pub(crate) enum PoolSubcommand {
         ceph: CephArgs,
     },
     /// Remove a pool that has no replicas, or a failed one that holds only snapshots with another replica. Its
-    /// directory stays; a device is unmounted. Deleted volumes in it leave the recycle bin for good.
+    /// directory stays; a device is unmounted. Deleted volumes that only it has must be purged first.
     Remove {
         /// The pool, as NODE:POOL, or the name of a shared one.
         #[arg(value_name = "NODE:POOL")]

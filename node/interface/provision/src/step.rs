@@ -43,6 +43,9 @@ pub struct Step {
     /// The volumes that an update creates for a VM's firmware and TPM.
     #[serde(skip)]
     pub new_volumes: Vec<String>,
+    /// The disks that an update takes from a running guest.
+    #[serde(skip)]
+    pub unplugged_volumes: Vec<String>,
     #[serde(skip)]
     pub(crate) requests: Vec<Request>,
     #[serde(skip)]
@@ -95,6 +98,7 @@ impl Step {
             error: None,
             done: false,
             new_volumes: Vec::new(),
+            unplugged_volumes: Vec::new(),
             requests: Vec::new(),
             demand: QuotaDemand::default(),
         }

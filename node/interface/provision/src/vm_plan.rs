@@ -155,6 +155,9 @@ impl VmUpdate<'_> {
         // A dry run would see the VM before it has stopped.
         if !stops_vm(step) {
             self.check_device_changes(&hotplug.removed, &hotplug.added).await?;
+            if self.view.desired == Desired::Running {
+                step.unplugged_volumes.clone_from(&hotplug.removed);
+            }
         }
         step.requests.extend(hotplug.removed.into_iter().map(Request::Detach));
         step.requests.extend(hotplug.added.into_iter().map(Request::Attach));

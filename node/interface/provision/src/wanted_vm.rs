@@ -73,6 +73,8 @@ impl VmResource {
             self.merge_into(current, &given_keys)?
         } else {
             let mut vm = self.to_create(site, &current.name, |_| true);
+            // With the values that remove a VLAN.
+            vm.settings.nics = PartialVm::from(self.settings.clone()).settings.nics;
             keep_protections(&mut vm.settings, current);
             let template = image.and_then(|image| image.template.as_ref());
             if let Some(template) = template {
@@ -268,7 +270,7 @@ fn resolve(mut vm: CreateVm, current: &CreateVm) -> CreateVm {
     }
     if vm.nics != current.nics {
         // The daemon would take what they omit from the current NICs once more.
-        vm.nics.iter_mut().for_each(|nic| nic.name_guard_defaults(&current.nics));
+        vm.nics.iter_mut().for_each(|nic| nic.name_kept_defaults(&current.nics));
     }
     let sorted_tags: BTreeSet<_> = vm.tags.iter().map(|tag| tag.to_lowercase()).collect();
     vm.tags = sorted_tags.into_iter().collect();

@@ -222,3 +222,23 @@ fn new_vms_must_fit_a_quota_together() {
     assert_eq!(cluster.names("volume list"), [""; 0]);
     apply(3).success();
 }
+
+#[test]
+fn an_omission_takes_no_vlan_and_no_disk_of_a_running_vm_unasked() {
+    let cluster = TestCluster::with_pool();
+    let file = |nic: &str| format!("vm.web = {{ kernel = '/boot/vmlinuz', nic = [{{ bridge = 'br0'{nic} }}] }}");
+    let vlan = || cluster.json("vm show web")["nics"][0]["vlan"].clone();
+    cluster.run("vm create web --kernel /boot/vmlinuz --nic br0,vlan=20 --no-start").success();
+    cluster.apply(&file(""), "").success();
+    assert_eq!(vlan(), 20);
+    cluster.apply(&file(", vlan = 0"), "").success();
+    assert!(vlan().is_null());
+
+    cluster.run("volume create data --size 1M").success();
+    cluster.run("vm start web --wait").success();
+    cluster.run("volume attach data --vm web").success();
+    cluster.apply(&file(""), "").failed(2, &["lose these disks: data", "--yes"]);
+    assert_eq!(cluster.json("volume show data")["vm"], "web");
+    cluster.apply(&file(""), "--yes").success();
+    assert!(cluster.json("volume show data")["vm"].is_null());
+}

@@ -174,3 +174,31 @@ fn job_runs_again_after_the_leaders_clock_was_ahead() {
         .wait_json("backup list web", |backups| times(backups).iter().any(|time| (corrected..future).contains(time)));
     cluster.run("backup show web").failed(4, &["dated in the future", "--id"]);
 }
+
+#[test]
+fn no_backup_expires_while_replicas_differ() {
+    use std::os::unix::fs::FileExt;
+
+    let cluster = TestCluster::new(2);
+    cluster.add_pools("fast");
+    cluster.add_vault("");
+    cluster.run("volume create data --size 1M --pool n1:fast --pool n2:fast").success();
+    cluster.run("vm create web --volume data --no-start").success();
+    cluster.run("backup job create nightly --vms web --every 300d --keep 1").success();
+    let backups_after_run = || {
+        cluster.run("backup job run nightly").success();
+        cluster.wait_json("backup job list", |jobs| jobs[0]["pending"] == 0);
+        cluster.json("backup list web").as_array().unwrap().len()
+    };
+    assert_eq!(backups_after_run(), 1);
+
+    let mut files =
+        std::fs::read_dir(cluster.dir().join("n1-fast")).unwrap().map(|file| file.unwrap().path().join("data"));
+    let file = files.find(|path| path.exists()).unwrap();
+    std::fs::File::options().write(true).open(file).unwrap().write_all_at(b"decay", 0).unwrap();
+    cluster.run("volume verify data").failed(10, &["data"]);
+    assert_eq!(backups_after_run(), 2);
+
+    cluster.run("volume verify data --repair --from n2:fast").success();
+    assert_eq!(backups_after_run(), 1);
+}

@@ -27,7 +27,7 @@ fn rollback_keeps_the_vm_and_its_former_self_can_return() {
     let backed_up = cluster.vm_with_disk("web", "--memory 96M --firmware uefi --tpm --nic br0");
     let (_, time) = cluster.back_up("web");
     let later = cluster.replace_disk("web", backed_up.len());
-    cluster.run("vm set web --memory 128M --add-tag prod").success();
+    cluster.run("vm set web --memory 128M --add-tag prod --nic br0,vlan=20").success();
     cluster.run("backup job create nightly --vms web --every 300d").success();
     let before = cluster.json("vm show web");
 

@@ -48,7 +48,7 @@ fn a_site_file_converges_on_its_guards() {
     ] {
         cluster.apply(&site(declared), "").success();
         let nic = &cluster.json("vm show web")["nics"][0];
-        assert_eq!((&nic["guard"], &nic["vlan"]), (&guard, &Value::Null), "{declared}");
+        assert_eq!((&nic["guard"], &nic["vlan"]), (&guard, &json!(20)), "{declared}");
         assert_eq!(cluster.steps(&site(declared), "").len(), 0, "{declared}");
     }
 }

@@ -71,6 +71,7 @@ fn drain_takes_replicas_along_unless_they_differ() {
     let file = files.into_iter().find(|path| path.exists()).unwrap();
     fs::File::options().write(true).open(file).unwrap().write_all_at(b"decay", 1 << 20).unwrap();
     cluster.run("volume verify data").failed(10, &["data"]);
+    cluster.run("volume replica remove data n2:fast").failed(4, &["may be the right one", "--repair --from"]);
     cluster.run("volume create logs --size 1M --pool n2:fast").success();
 
     let drain = cluster.spawn("node drain n2 --replicas");

@@ -39,6 +39,8 @@ fn purge_and_pool_removal_delete_the_files() {
     assert!(last.exists());
     assert_eq!(cluster.names("vm undelete"), ["bb"]);
 
+    cluster.run("pool remove n1:fast").failed(4, &["the deleted volume bb", "volume purge"]);
+    cluster.run("volume purge bb").success();
     cluster.run("pool remove n1:fast").success();
     wait_until("the replica to go", || last.exists(), |exists| !exists);
     assert!(cluster.names("volume undelete").is_empty());

@@ -392,6 +392,11 @@ impl BackupPass<'_> {
     async fn apply_retention(&self, new_backup: u64) -> Result<(), ApiError> {
         let state = self.service.cluster.applied();
         let Some(job) = self.task.job.and_then(|job| state.backups.jobs.get(&job)) else { return Ok(()) };
+        // The new backup may have come from the wrong replica, and must not displace those from before the damage.
+        if state.volumes_of(&self.vm.spec).any(|volume| volume.has_mismatch()) {
+            tracing::warn!(vm = self.vm.spec.name, "no backups expire while the replicas of a disk differ");
+            return Ok(());
+        }
 
         let expired =
             self.worker.expired(job, self.service.cluster.wall.now(), new_backup, backups_in_use(&state)).await;

@@ -79,6 +79,7 @@ impl BackupService {
         let mut journal = VmCreationJournal::new(&self.dir, self.cluster.ids.next_id(), &definition.vm.name);
         let mut affinity = SetVmAffinity::default();
         let mut protection = Protection::default();
+        let mut turn = None;
         let created = async {
             self.create_restored_volumes(creations, &definition, &mut journal).await?;
             // A test fetches only what its guest reads, so it needs no room for the whole backup.
@@ -87,6 +88,7 @@ impl BackupService {
                     self.provide_for(name, disk.data_bytes, replicas).await?;
                 }
             }
+            turn = self.vms.healing.take_turn_if(definition.vm.start).await;
             let state = self.cluster.applied();
             let (new, create) =
                 Box::pin(self.plan_restored_vm(&state, &definition, is_test, origin, &mut warnings)).await?;
@@ -103,6 +105,7 @@ impl BackupService {
 
         // The command that creates a VM has no affinity rules or protection, so they are set afterwards.
         let vm = self.vms.apply_vm_policy(&definition.vm.name, affinity, protection).await?;
+        drop(turn);
         Ok(RestoredVmView { vm, volumes: names, warnings })
     }
 

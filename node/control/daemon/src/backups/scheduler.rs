@@ -14,7 +14,7 @@ use pollux_state::{
 };
 
 use super::restore_test::{CleanupStep, cleanup_step};
-use crate::cluster_handle::ClusterHandle;
+use crate::{nodes::clock_skew, peers::rpc_client::PeerClient};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The delays before a failed task is repeated, in milliseconds. Together they outlast a stale lock.
@@ -27,7 +27,8 @@ const PURGED_MAX: usize = 256;
 
 /// While this node leads, it proposes the backup work that is due, and purges the recycle bin.
 /// Never returns.
-pub(crate) async fn lead(cluster: &ClusterHandle) {
+pub(crate) async fn lead(peers: &PeerClient) {
+    let cluster = &peers.cluster;
     loop {
         tokio::time::sleep(INTERVAL).await;
         let state = cluster.applied();
@@ -40,6 +41,9 @@ pub(crate) async fn lead(cluster: &ClusterHandle) {
         }
 
         for command in blocking(move || due_commands(&state, now)).await.unwrap_or_default() {
+            if matches!(command, Command::RecycleBin(_)) && !clock_skew::dates_agree(peers).await {
+                continue;
+            }
             // The next pass derives the work from the state again, so a failure needs no retry here.
             if let Err(error) = cluster.propose(command).await {
                 tracing::debug!(%error, "scheduled backup work was not committed");

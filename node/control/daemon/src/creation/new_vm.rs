@@ -1,6 +1,6 @@
 //! Validates a VM together with its new volumes, and creates it after them.
 
-use pollux_api::{ApiError, Blocker, CreateVm, ErrorCode, VmLimits, VmPlacementPriority, VmView};
+use pollux_api::{ApiError, CreateVm, ErrorCode, VmLimits, VmPlacementPriority, VmView};
 use pollux_http::protection_override;
 use pollux_state::{ClusterState, smbios_uuid::SmbiosUuid};
 
@@ -49,7 +49,7 @@ impl NewVm {
             volumes,
             uuid: None,
             needs_boot_entries: false,
-            allows_unprotected: protection_override::allows_unprotected().unwrap_or(true),
+            allows_unprotected: protection_override::allows_unprotected().unwrap_or_default(),
         }
     }
 }
@@ -77,7 +77,8 @@ impl CreationService {
         };
         let result = contain_job(creating).await.map_err(|error| self.note_adopted(error, &plan.new.volumes));
         close_files(plan.new.volumes).await;
-        Box::pin(journal.close(&self.cluster, result)).await
+        // A VM that could not be started keeps its volumes.
+        Box::pin(journal.close(&self.cluster, result)).await?
     }
 
     /// Creates the firmware and TPM volumes of a VM whose disks exist. Returns its request with them.
@@ -103,13 +104,14 @@ impl CreationService {
         Ok(request)
     }
 
-    /// Creates a VM all of whose volumes exist. It is validated again, because the copy may have taken hours.
+    /// Creates a VM all of whose volumes exist. It is validated again, because the copy may have taken hours. The inner
+    /// error: it was created, but its start was refused.
     async fn commit_vm(
         &self,
         request: CreateVm,
         wanted: &NewVm,
         journal: &VmCreationJournal,
-    ) -> Result<VmView, ApiError> {
+    ) -> Result<Result<VmView, ApiError>, ApiError> {
         // Whether its node can start it is not asked again. That was checked before the copy; anything missing since
         // then may return, and the start waits for it.
         let state = self.cluster.current_state().await;
@@ -118,21 +120,24 @@ impl CreationService {
             self.volumes.set_managed_by(volume, &request.managed_by).await?;
         }
 
-        let _turn = if request.start { self.vms.healing.take_turn().await } else { None };
+        let _turn = self.vms.healing.take_turn_if(request.start).await;
         let state = self.cluster.applied();
         let validating = Box::pin(self.vms.validate_new_vm(&state, request.clone()));
-        let (mut new, blocker) = match protection_override::run_with(wanted.allows_unprotected, validating).await {
+        let (mut new, refusal) = match protection_override::run_with(wanted.allows_unprotected, validating).await {
             // Other VMs have taken the memory during the copy, which is not thrown away for that.
             Err(error) if MEMORY_REFUSALS.contains(&error.code) => {
                 let stopped = Box::pin(self.vms.validate_new_vm(&state, CreateVm { start: false, ..request })).await?;
-                (stopped, Some(Blocker::new("memory", error.message)))
+                (stopped, Some(error))
             }
             validated => (validated?, None),
         };
         new.spec.uuid = wanted.uuid;
         // The reply tells the user what keeps the VM from starting.
-        let waits_for = blocker.or_else(|| new.shutdown_blocker()).map(|blocker| vec![blocker]);
+        let waits_for = new.shutdown_blocker().map(|blocker| vec![blocker]);
         let created = Box::pin(self.vms.commit_new_vm(new)).await?;
-        Ok(VmView { waits_for, ..created })
+        let Some(refusal) = refusal else { return Ok(Ok(VmView { waits_for, ..created })) };
+        let name = &created.name;
+        let message = format!("VM {name} was created, but not started: {}", refusal.message);
+        Ok(Err(ApiError::new(refusal.code, message).vm(name).hint(format!("start it with `pollux vm start {name}`"))))
     }
 }

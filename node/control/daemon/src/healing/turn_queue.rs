@@ -1,4 +1,4 @@
-//! The leader's queue of the changes that wait for [their turn](super::turns).
+//! A queue of the changes that wait for [their turn](super::turns).
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -8,7 +8,7 @@ use tokio::{sync::watch, time::timeout};
 /// How long a turn keeps others waiting. Its holder may have died.
 const TURN_MAX: Duration = Duration::from_secs(5);
 
-/// The changes that have asked this node for a turn. The first one has it.
+/// The first change in it has its turn.
 #[derive(Default)]
 pub(crate) struct TurnQueue(watch::Sender<VecDeque<OpId>>);
 

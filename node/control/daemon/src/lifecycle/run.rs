@@ -270,7 +270,7 @@ impl RunningDaemon {
             Box::pin(pollux_leader::lead(&self.daemon.leader)),
             Box::pin(notifications::run(&self.daemon.notifications)),
             supervise(|| host_secrets::synchronize(&self.daemon.secrets, &self.daemon.access)),
-            supervise(|| backups::lead(&self.daemon.cluster)),
+            supervise(|| backups::lead(&self.daemon.peers)),
         );
         let pool_reports = supervise(|| crate::storage::report_shared_pools(&self.daemon.volumes));
         self.guests_off.run_until_cancelled(join(work, pool_reports)).await;

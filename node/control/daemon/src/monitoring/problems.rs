@@ -377,8 +377,8 @@ pub(crate) fn guest_problems(state: &ClusterState, report: GuestProblems) -> Vec
 
     for (name, detail) in report.unsaved.into_iter().filter_map(named) {
         let what = format!("VM {name} runs, but its firmware variables or TPM state are not saved: {detail}");
-        let hint = "fix the cause; they are then saved automatically. Until then migrate the VM instead of restarting \
-                    it: a fresh boot loses them";
+        let hint = "fix the cause; they are then saved automatically. Until then the VM can migrate, but is not \
+                    stopped without --force";
         problems.push(Problem::new(ProblemCode::VmStateNotSaved, what, hint).vms([name]));
     }
 

@@ -15,6 +15,18 @@ use crate::peers::{
 /// Smallest skew that is reported, in milliseconds: a response can take that long.
 const SKEW_THRESHOLD_MS: u64 = 3_000;
 
+/// The skew, in milliseconds, from which a day by one clock is no day by another.
+const DATE_SKEW_MS: u64 = 3_600_000;
+
+/// False if a node's clock is so far from this one's that the age of a deleted object cannot be told.
+pub(crate) async fn dates_agree(peers: &PeerClient) -> bool {
+    let down = peers.cluster.down_nodes().await;
+    let state = peers.cluster.applied();
+    let queries = state.nodes.keys().filter(|node| !down.contains(node)).map(|node| query_node(peers, *node));
+    let answers = futures::future::join_all(queries).await;
+    answers.into_iter().filter_map(|(_, ahead)| ahead).all(|ahead| ahead.unsigned_abs() < DATE_SKEW_MS)
+}
+
 /// Returns a node's problem report, and how far its clock is ahead of this node's in milliseconds (`None`: not
 /// reported).
 pub(crate) async fn query_node(peers: &PeerClient, node: NodeId) -> (GuestProblems, Option<i64>) {

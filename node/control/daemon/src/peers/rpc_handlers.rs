@@ -153,11 +153,11 @@ async fn dispatch(daemon: &Daemon, rpc: RpcRequest) -> Result<Bytes, RemoteError
             json::<ask::Suitability>(&super::rpc::HostSuitability { unmet, available_mib: hypervisor.available_mib() })
         }
         RpcRequest::TakeTurn(id) => {
-            daemon.healing.turns.wait_for(id).await;
+            daemon.healing.cluster_turns.wait_for(id).await;
             json::<ask::TakeTurn>(&())
         }
         RpcRequest::EndTurn(id) => {
-            daemon.healing.turns.end(id);
+            daemon.healing.cluster_turns.end(id);
             json::<ask::EndTurn>(&())
         }
         RpcRequest::Sample(vm, to) => json::<ask::Sample>(&for_peer(handle_sample(&daemon.guests, vm, to).await)),

@@ -196,6 +196,15 @@ impl VolumeService {
         let state = self.cluster.current_state().await;
         let volume = find_volume(&state, name)?;
         let replica = find_replica(&state, volume, place)?;
+        let is_comparable = volume.in_sync.contains(&replica)
+            && volume.replicas[&replica].is_healthy()
+            && state.is_replica_up(volume, replica, &self.cluster.down_nodes().await);
+        if is_comparable && volume.mismatched.contains(&replica) {
+            let message = format!("the replicas of volume {name} differ, and the one in {place} may be the right one");
+            let repair = pollux_api::VerifyVolume::repair_hint(name, volume.in_sync.len());
+            let hint = format!("nothing was changed; repair them first: {repair}");
+            return Err(ApiError::new(ErrorCode::DataLossRisk, message).volume(name).hint(hint));
+        }
         let command = VolumeCommand::RemoveReplica { volume: volume.id, replica, version: volume.set_version };
         self.healing.propose_if_safe(command.into()).await?;
         self.volume(name).await

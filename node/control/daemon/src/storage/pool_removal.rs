@@ -27,12 +27,29 @@ impl VolumeService {
         commands.push(Command::RemovePool { pool });
 
         // A pool that has to stay keeps all its replicas: it may recover.
-        self.cluster.dry_run(&state, &commands)?;
+        let after = self.cluster.dry_run(&state, &commands)?;
+        if view.state != PoolState::Failed {
+            check_nothing_purged(&state, &after, place)?;
+        }
         for command in commands {
             self.cluster.propose(command).await?;
         }
         Ok(view)
     }
+}
+
+/// Refuses to take the last replica of a deleted volume, whose user was promised a day to undelete it.
+fn check_nothing_purged(before: &ClusterState, after: &ClusterState, place: &str) -> Result<(), ApiError> {
+    let deleted = before.recycle_bin.volumes.values().map(|deleted| &deleted.object);
+    let purged = deleted.filter(|volume| !after.recycle_bin.volumes.contains_key(&volume.id));
+    let names: Vec<&str> = purged.map(|volume| volume.name.as_str()).collect();
+    if names.is_empty() {
+        return Ok(());
+    }
+    let volumes = format_names("volume", names);
+    let message = format!("pool {place} cannot be removed: it holds the last replica of the deleted {volumes}");
+    let hint = "wait until a day after the deletion, or give up undeleting: `pollux volume purge NAME`";
+    Err(ApiError::new(ErrorCode::PoolInUse, message).pool(place).hint(hint))
 }
 
 /// The commands that take all snapshots out of a pool.

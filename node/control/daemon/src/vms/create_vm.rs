@@ -122,7 +122,7 @@ fn check_boot_source(request: &CreateVm) -> Result<(), ApiError> {
 
 impl VmService {
     pub(crate) async fn create_vm(&self, request: CreateVm) -> Result<VmView, ApiError> {
-        let _turn = if request.start { self.healing.take_turn().await } else { None };
+        let _turn = self.healing.take_turn_if(request.start).await;
         let state = self.cluster.current_state().await;
         let CreateVm { limits, priority, .. } = request;
         let new = Box::pin(self.validate_new_vm(&state, request)).await?;

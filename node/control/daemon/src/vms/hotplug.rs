@@ -38,8 +38,7 @@ impl VmService {
         action: HotplugAction,
     ) -> Result<(), ApiError> {
         let about_vm = |error: ApiError| error.vm(&vm.spec.name);
-        let takes_memory = matches!(device, HotpluggableDevice::Growth { .. });
-        let _turn = if takes_memory { self.healing.take_turn().await } else { None };
+        let _turn = self.healing.take_turn_if(matches!(device, HotpluggableDevice::Growth { .. })).await;
         if action == HotplugAction::Add {
             self.check_device_safe(vm, device.clone()).await?;
         }

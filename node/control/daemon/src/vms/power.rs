@@ -11,6 +11,7 @@ use pollux_state::{
 use crate::{
     monitoring::problems::lost_host,
     name_lookup::{find_schedulable_host, find_vm},
+    peers::rpc::ask,
     services::VmService,
     vms::migration_preflight::TARGETS_MAX,
 };
@@ -101,10 +102,27 @@ impl VmService {
     }
 
     pub(crate) async fn stop_vm(&self, name: &str, request: StopVm) -> Result<VmView, ApiError> {
-        let vm = find_vm(&*self.cluster.current_state().await, name)?.id;
+        let state = self.cluster.current_state().await;
+        let vm = find_vm(&state, name)?;
+        if !request.force {
+            self.check_nvram_saved(vm).await?;
+        }
         let desired = DesiredVmState::Stopped { force: request.force };
-        self.cluster.propose(Command::Vm(VmCommand::SetDesired { vm, desired, home: None })).await?;
+        self.cluster.propose(Command::Vm(VmCommand::SetDesired { vm: vm.id, desired, home: None })).await?;
         self.vm_view_by_name(name).await
+    }
+
+    /// Refuses to end a guest that has the only copy of changes to its UEFI variables or its TPM.
+    pub(super) async fn check_nvram_saved(&self, vm: &Vm) -> Result<(), ApiError> {
+        let has_nvram = vm.spec.firmware().is_some() || vm.spec.tpm().is_some();
+        let Some(owner) = vm.phase.owner().filter(|_| has_nvram) else { return Ok(()) };
+        let status = self.peers.query(owner.node, ask::VmStatus(vm.id)).await;
+        let Some(why) = status.and_then(|status| status.unsaved) else { return Ok(()) };
+
+        let name = &vm.spec.name;
+        let message = format!("VM {name} would lose changes of its firmware variables or TPM state: {why}");
+        let hint = "nothing was changed; fix the cause, or migrate the VM. To lose them, add --force";
+        Err(ApiError::new(ErrorCode::DataLossRisk, message).vm(name).hint(hint))
     }
 
     /// Refuses to start a stopped VM on a home that is down, and suggests another node.

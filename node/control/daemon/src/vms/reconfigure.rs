@@ -119,6 +119,10 @@ impl VmService {
             return Err(ApiError::new(ErrorCode::NodeDown, problem.what).about(problem.subjects).hint(problem.todo));
         }
 
+        if !request.force {
+            self.check_nvram_saved(vm).await?;
+        }
+
         // Pending settings (`next_spec`) take effect now. The guest is not stopped if it could not start with them.
         self.check_restartable(vm, vm.next_start_spec()).await?;
         self.cluster.propose(VmCommand::Reboot { vm: vm.id, force: request.force }.into()).await?;

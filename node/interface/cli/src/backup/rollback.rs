@@ -14,7 +14,7 @@ pub(super) const EXAMPLES: &str = "Examples:
   pollux vm stop web && pollux backup rollback web --at 2026-12-20 --start
 
 The backup is restored into new volumes, which need space beside the present ones. The VM then gets them, and the \
-hardware in the backup. It keeps its name, tags, notes, limits, guards, protection and affinity rules. For a day, `pollux vm \
+hardware in the backup. It keeps its name, tags, notes, limits, NICs, protection and affinity rules. For a day, `pollux vm \
 undelete web --as NAME` brings back what it was before.";
 
 /// Arguments of `backup rollback`.

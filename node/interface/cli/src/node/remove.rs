@@ -79,6 +79,9 @@ pub(crate) async fn run(context: &CliContext, verb: NodeRemoveArgs) -> Result<()
     if !verb.yes {
         let once = if lost.is_some() { "once the host is off" } else { "if you are sure" };
         let mut text = warning(&node, &vms, lost.is_some());
+        if !client.deleted().await?.volumes.is_empty() {
+            text.push_str("\nDeleted volumes that only it has can no longer be undeleted.");
+        }
         if verb.give_up_data {
             text.push_str(&data_loss_warning(&node.name, &client.volumes().await?));
         }

@@ -92,7 +92,7 @@ pub(super) struct VmSettingArgs {
     #[arg(long, value_enum, value_name = "RANK")]
     priority: Option<VmPriorityArg>,
     /// Protection against the loss of its host. `pollux vm protect` has more options, and waits for it [default for a
-    /// new VM: none].
+    /// new VM: restart, if the cluster can provide it].
     #[arg(long, value_enum, value_name = "KIND")]
     protect: Option<ProtectionKind>,
     #[command(flatten)]
