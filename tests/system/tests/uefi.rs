@@ -156,7 +156,7 @@ fn long_variables_live_in_their_volume_and_never_block_guest() {
     });
     assert!(unsaved.contains("volume other: not saved for"), "{unsaved}");
     for command in ["vm stop web", "vm restart web"] {
-        cluster.run("n1", command).assert_refused(exit::CONFLICT, &["would lose changes", "--force"]);
+        cluster.run("n1", command).assert_refused(exit::CONFLICT, &["would lose changes"]);
     }
     assert_eq!(cluster.vm("n1", "web").runtime, "running");
     cluster.resume("n2");

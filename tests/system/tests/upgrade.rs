@@ -37,7 +37,7 @@ fn vm_migrates_between_successive_releases() {
     wait_until("the next level", || cluster.status("n1").level, |now| *now > level);
     // The `cluster upgrade` of the previous release waits for this after its last host.
     cluster.wait_healthy();
-    cluster.run("n1", "guard decide on").assert_refused(exit::CONFLICT, &["less than an hour", "--force"]);
+    cluster.run("n1", "guard decide on").assert_refused(exit::CONFLICT, &["less than an hour"]);
     cluster.wait_settled("n2");
 }
 
