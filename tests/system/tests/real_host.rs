@@ -74,6 +74,8 @@ fn boot_and_join(cluster: &TestCluster) -> (TestGuestClient, String) {
     cluster.import("package", &dir.join("package.img"), &["n1"]);
     let (host, boot) = cluster.boot_debian("n1", &["root", "package"]);
 
+    // Its address will be a host's, which the guard denies to guests.
+    let _: Value = cluster.run("n1", &format!("vm nic set web br0 --allow ip={ADDRESS}")).json();
     host.run_ok("mount -o ro /dev/vdb /mnt && dpkg --install /mnt/pollux_*.deb");
     let token: Value = cluster.pollux("n1", &["cluster", "token", "--node", NAME]).json();
     let token = token["token"].as_str().expect("a token");
