@@ -239,7 +239,9 @@ fn kvm_guest_keeps_to_one_numa_node() {
         assert!([on_node(0), on_node(1)].contains(&migrated) && migrated != placed, "{migrated:?}");
 
         cluster.restart_with("n1", &["--numa", "off"]);
-        cluster.migrate("n2", "n1");
+        // The restart may yet take its replica out of sync.
+        let _: Value = cluster.run("n2", "vm migrate web --to n1 --remote-storage").json();
+        cluster.wait_running_on("n1");
         assert_eq!(numa_placement(&cluster, "n1"), (BTreeSet::from(["0-1".to_owned()]), "default".to_owned()));
     });
 }
