@@ -4,6 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use pollux_api::{ApiError, ErrorCode, UserRole, UserView};
 
+use crate::protection_override;
+
 /// Interval at which the permissions of an open console are rechecked.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -22,9 +24,9 @@ pub fn run_as<F: Future>(user: Option<UserView>, work: F) -> impl Future<Output 
     CALLER.scope(user, work)
 }
 
-/// Propagates this task's user to work that runs in another task.
+/// Propagates this task's user, and their word on exposing VMs, to work that runs in another task.
 pub fn inherit_caller<F: Future>(work: F) -> impl Future<Output = F::Output> {
-    run_as(current(), work)
+    run_as(current(), protection_override::run_with(protection_override::allows_unprotected(), work))
 }
 
 /// Propagates this task's user to work that runs on another thread.

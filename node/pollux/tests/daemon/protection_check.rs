@@ -1,9 +1,9 @@
 //! New VMs are protected, and no command takes that away, or overcommits a host, unless its user says so.
 
-use pollux_api::Blocker;
+use pollux_api::{Blocker, ErrorCode, ImportVm};
 use serde_json::{Value, json};
 
-use crate::harness::TestCluster;
+use crate::harness::{TestCluster, wait_until};
 
 const AT_RISK: [&str; 2] = ["VM web would not survive the loss of a host", "--allow-unprotected"];
 
@@ -217,4 +217,73 @@ fn creations_on_different_nodes_do_not_count_twice_on_the_room_for_a_restart() {
     });
     assert_eq!(codes.iter().filter(|code| **code == 0).count(), 1, "{codes:?}");
     assert_eq!(cluster.json("vm list").as_array().unwrap().len(), 2);
+}
+
+/// `payroll` runs on n1, and only n2 could restart it. The VMs on n2 leave room for that, and no more.
+fn with_room_for_one_restart() -> TestCluster {
+    let cluster = with_small_hosts();
+    cluster.run(&format!("{} --protect restart --only-on n1 --only-on n2", create("payroll", "n1"))).success();
+    cluster.run(&create("filler", "n2")).success();
+    cluster
+}
+
+#[test]
+fn restore_does_not_start_in_the_room_for_a_restart() {
+    let cluster = with_room_for_one_restart();
+    cluster.add_vault("");
+    cluster.run(&format!("{} --only-on n2 --no-start", create("web", "n2"))).success();
+    cluster.run("backup create web").success();
+    cluster.run("vm delete web").success();
+
+    cluster.run("backup restore web --start").failed(4, &["VM payroll would not survive", "--allow-unprotected"]);
+    assert_eq!(cluster.names("vm list"), ["filler", "payroll"]);
+    cluster.run("backup restore web --start --allow-unprotected").success();
+    assert_eq!(cluster.json("cluster status")["cannot_restart"], json!(["payroll"]));
+}
+
+/// A VM that starts on n2, with a disk of 64 MiB from `image`.
+fn import_request(image: &Value) -> ImportVm {
+    let vm = json!({ "name": "web", "node": "n2", "memory_mib": 128, "start": true });
+    serde_json::from_value(json!({ "vm": vm, "image": image })).unwrap()
+}
+
+#[test]
+fn imported_vm_stays_stopped_if_its_room_is_taken_during_the_copy() {
+    let cluster = with_small_hosts();
+    cluster.add_pools("fast");
+    cluster.run(&format!("{} --protect restart --only-on n1 --only-on n2", create("payroll", "n1"))).success();
+    let client = cluster.client("n1");
+    let request = import_request(&json!({ "path": "web.raw", "streamed_bytes": 64 << 20 }));
+    let job = cluster.block_on(client.import_vm(&request)).unwrap().id;
+
+    cluster.run(&create("filler", "n2")).success();
+    let (sender, content) = tokio::sync::mpsc::channel(1);
+    let end_of_blank_disk = vec![2, 0, 0, 0, 0, 0, 0, 0, 0];
+    sender.try_send(end_of_blank_disk.into()).unwrap();
+    drop(sender);
+    let _ = cluster.block_on(client.fill_transfer(job, content));
+
+    let read_job = || cluster.block_on(client.transfer(&job.to_string())).unwrap();
+    let error = wait_until("the job to end", read_job, |job| job.ended()).error.unwrap();
+    assert_eq!(error.code, ErrorCode::ProtectionAtRisk, "{error:?}");
+    assert!(error.message.starts_with("VM web was created, but not started"), "{error:?}");
+    let web = cluster.json("vm show web");
+    assert_eq!((&web["desired"], &web["disks"][0]["volume"]), (&json!("stopped"), &json!("web")));
+}
+
+#[test]
+fn import_that_starts_over_keeps_its_override() {
+    let mut cluster = with_room_for_one_restart();
+    cluster.add_pools("fast");
+    let image = cluster.dir().canonicalize().unwrap().join("image");
+    std::fs::write(&image, vec![0x5a; 64 << 20]).unwrap();
+    let request = import_request(&json!({ "path": image, "format": "raw" }));
+    let refused = cluster.block_on(cluster.client("n3").import_vm(&request)).unwrap_err();
+    assert_eq!(refused.code, ErrorCode::ProtectionAtRisk, "{refused:?}");
+
+    cluster.block_on(cluster.client("n3").allow_unprotected(true).import_vm(&request)).unwrap();
+    cluster.stop("n3");
+    cluster.start("n3");
+    cluster.wait_json("events", |events| events.to_string().contains("n3 restarts the creation of VM web"));
+    cluster.wait_json("cluster status", |status| status["vms_running"] == 3);
 }

@@ -221,7 +221,8 @@ impl BackupService {
         Ok((new, create.into()))
     }
 
-    /// Validates the bare VM, then adds its affinity rules and its protection. One that is refused becomes a warning.
+    /// Validates the bare VM, then adds its affinity rules and its protection. One that this cluster cannot give
+    /// becomes a warning.
     pub(super) async fn validate_restored_vm(
         &self,
         state: &ClusterState,
@@ -274,6 +275,8 @@ impl BackupService {
                     new = validated;
                     accepted = richer;
                 }
+                // The user decides whether the VM starts without room for its restart.
+                Err(error) if error.code == ErrorCode::ProtectionAtRisk => return Err(error),
                 Err(error) => warnings.push(format!("the VM lacks its {what}: {}", error.message)),
             }
         }

@@ -1,7 +1,6 @@
 //! Validates a VM together with its new volumes, and creates it after them.
 
 use pollux_api::{ApiError, CreateVm, ErrorCode, VmLimits, VmPlacementPriority, VmView};
-use pollux_http::protection_override;
 use pollux_state::{ClusterState, smbios_uuid::SmbiosUuid};
 
 use super::{CreationJob, NewVolume, close_files};
@@ -30,14 +29,18 @@ pub(crate) struct NewVm {
     pub(crate) uuid: Option<SmbiosUuid>,
     /// True if its new UEFI variables get entries for the usual boot loaders.
     pub(crate) needs_boot_entries: bool,
-    /// What the request has said about exposing VMs. The job that creates the VM runs outside of it.
-    pub(crate) allows_unprotected: bool,
 }
 
 /// A VM that the cluster would accept.
 pub(crate) struct PlannedVm {
     pub(crate) new: NewVm,
     pub(crate) validated: ValidatedNewVm,
+}
+
+struct CreatedVm {
+    view: VmView,
+    /// Why it is stopped, although it was to start.
+    start_refusal: Option<ApiError>,
 }
 
 impl NewVm {
@@ -49,7 +52,6 @@ impl NewVm {
             volumes,
             uuid: None,
             needs_boot_entries: false,
-            allows_unprotected: protection_override::allows_unprotected().unwrap_or_default(),
         }
     }
 }
@@ -77,8 +79,13 @@ impl CreationService {
         };
         let result = contain_job(creating).await.map_err(|error| self.note_adopted(error, &plan.new.volumes));
         close_files(plan.new.volumes).await;
-        // A VM that could not be started keeps its volumes.
-        Box::pin(journal.close(&self.cluster, result)).await?
+        let CreatedVm { view, start_refusal } = Box::pin(journal.close(&self.cluster, result)).await?;
+
+        // Reported only now, because a VM that could not be started keeps its volumes.
+        let Some(refusal) = start_refusal else { return Ok(view) };
+        let name = &view.name;
+        let message = format!("VM {name} was created, but not started: {}", refusal.message);
+        Err(ApiError::new(refusal.code, message).vm(name).hint(format!("start it with `pollux vm start {name}`")))
     }
 
     /// Creates the firmware and TPM volumes of a VM whose disks exist. Returns its request with them.
@@ -104,14 +111,13 @@ impl CreationService {
         Ok(request)
     }
 
-    /// Creates a VM all of whose volumes exist. It is validated again, because the copy may have taken hours. The inner
-    /// error: it was created, but its start was refused.
+    /// Creates a VM all of whose volumes exist. It is validated again, because the copy may have taken hours.
     async fn commit_vm(
         &self,
         request: CreateVm,
         wanted: &NewVm,
         journal: &VmCreationJournal,
-    ) -> Result<Result<VmView, ApiError>, ApiError> {
+    ) -> Result<CreatedVm, ApiError> {
         // Whether its node can start it is not asked again. That was checked before the copy; anything missing since
         // then may return, and the start waits for it.
         let state = self.cluster.current_state().await;
@@ -122,8 +128,7 @@ impl CreationService {
 
         let _turn = self.vms.healing.take_turn_if(request.start).await;
         let state = self.cluster.applied();
-        let validating = Box::pin(self.vms.validate_new_vm(&state, request.clone()));
-        let (mut new, refusal) = match protection_override::run_with(wanted.allows_unprotected, validating).await {
+        let (mut new, start_refusal) = match Box::pin(self.vms.validate_new_vm(&state, request.clone())).await {
             // Other VMs have taken the memory during the copy, which is not thrown away for that.
             Err(error) if MEMORY_REFUSALS.contains(&error.code) => {
                 let stopped = Box::pin(self.vms.validate_new_vm(&state, CreateVm { start: false, ..request })).await?;
@@ -135,9 +140,6 @@ impl CreationService {
         // The reply tells the user what keeps the VM from starting.
         let waits_for = new.shutdown_blocker().map(|blocker| vec![blocker]);
         let created = Box::pin(self.vms.commit_new_vm(new)).await?;
-        let Some(refusal) = refusal else { return Ok(Ok(VmView { waits_for, ..created })) };
-        let name = &created.name;
-        let message = format!("VM {name} was created, but not started: {}", refusal.message);
-        Ok(Err(ApiError::new(refusal.code, message).vm(name).hint(format!("start it with `pollux vm start {name}`"))))
+        Ok(CreatedVm { view: VmView { waits_for, ..created }, start_refusal })
     }
 }

@@ -8,7 +8,10 @@ use pollux_api::{
     ApiError, CloneVm, ErrorCode, ErrorKind, ExportVolume, ImportExportJobView, ImportImage, ImportMachine, ImportVm,
     ImportVolume, InstallVm, RunningTransferView, TransferKind, UserView,
 };
-use pollux_http::caller::{self, inherit_caller, run_as};
+use pollux_http::{
+    caller::{self, inherit_caller, run_as},
+    protection_override,
+};
 use pollux_state::{
     ClusterState, Command, UnixMs, feature_level::HEALING_SINCE, id::OpId, job::NodeJob, limits::JOB_REQUEST_MAX,
     text_sanitizing::sanitize,
@@ -46,6 +49,8 @@ struct JobRecord {
     number: u64,
     started: UnixMs,
     user: Option<UserView>,
+    /// What its request has said about exposing VMs.
+    allows_unprotected: Option<bool>,
     request: TransferRequest,
 }
 
@@ -226,7 +231,13 @@ impl TransferService {
     /// Gives a new job its number and its reporter. Returns no entry if the log cannot hold the job, which then runs
     /// all the same, and ends with this daemon.
     fn register_job(&self, request: TransferRequest) -> Result<(TransferProgress, Option<JobStart>), ApiError> {
-        let mut record = JobRecord { number: 0, started: self.cluster.wall.now(), user: caller::current(), request };
+        let mut record = JobRecord {
+            number: 0,
+            started: self.cluster.wall.now(),
+            user: caller::current(),
+            allows_unprotected: protection_override::allows_unprotected(),
+            request,
+        };
         // Jobs of earlier daemons keep their numbers when they restart.
         let highest_in_log = self.own_job_records().map(|record| record.number).max();
         let reporter = self.jobs.begin(record.view(), highest_in_log.unwrap_or_default())?;
@@ -321,7 +332,8 @@ impl TransferService {
             }
             self.relaunch(id, &record.request, &reporter).await
         };
-        if let Err(error) = run_as(record.user.clone(), contain_job(restart)).await {
+        let restart = protection_override::run_with(record.allows_unprotected, contain_job(restart));
+        if let Err(error) = run_as(record.user.clone(), restart).await {
             self.finish_job(Some(id), &reporter, Err(error)).await;
         }
     }
