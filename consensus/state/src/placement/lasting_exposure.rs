@@ -31,20 +31,33 @@ enum Exposure {
 }
 
 impl ClusterState {
-    /// False if the changes since `before` cannot expose a VM, as with new tags. That saves the rehearsal.
+    /// False if the changes since `before` cannot expose a VM, as with new tags or a new stopped VM. That saves the
+    /// rehearsal.
     #[must_use]
     pub fn may_expose_vms(&self, before: &Self) -> bool {
+        let is_harmless_new_vm =
+            |id: VmId| !before.vms.contains_key(&id) && self.vms.get(&id).is_some_and(|vm| self.needs_nothing_yet(vm));
         let is_unused = |(_, versions): (_, [Option<&Volume>; 2])| {
-            versions.iter().flatten().all(|volume| volume.attached_vm.is_none())
+            versions.iter().flatten().all(|volume| volume.attached_vm.is_none_or(is_harmless_new_vm))
         };
         let has_same_hosts = self.nodes.is_unchanged_since(&before.nodes)
             && self.volumes.changed_since(&before.volumes).all(is_unused)
             && self.operations.is_unchanged_since(&before.operations)
             && self.settings == before.settings;
-        let is_harmless =
-            |(_, [old, new]): (_, [Option<&Vm>; 2])| old.zip(new).is_some_and(|(old, new)| needs_no_more(old, new));
+        let is_harmless = |(_, [old, new]): (_, [Option<&Vm>; 2])| match old {
+            Some(old) => new.is_some_and(|new| needs_no_more(old, new)),
+            None => new.is_some_and(|new| self.needs_nothing_yet(new)),
+        };
         let has_protected_vms = || self.vms.values().any(|vm| vm.protection != Protection::None);
         !(has_same_hosts && self.vms.changed_since(&before.vms).all(is_harmless)) && has_protected_vms()
+    }
+
+    /// True for a stopped VM that binds no other, and that has the replicas and nodes for its protection.
+    fn needs_nothing_yet(&self, vm: &Vm) -> bool {
+        let is_settled = self.volumes_of(&vm.spec).all(is_settled);
+        let can_be_protected = is_settled && self.check_protection(&vm.spec, vm.protection).is_ok();
+        let has_partners = !vm.placement.together_with.is_empty() || !vm.placement.apart_from.is_empty();
+        !uses_resources(vm) && !has_partners && (vm.protection == Protection::None || can_be_protected)
     }
 
     /// The VMs that are exposed for good in this state, and were not `before`, or less so. Each comes with its reason.
@@ -133,7 +146,8 @@ impl ClusterState {
         Some(secondary.id)
     }
 
-    /// The state after all copies and migrations. Only the scheduler may read the result: it does not keep the invariants of a real state.
+    /// The state after all copies and migrations. Only the scheduler may read the result: it does not keep the
+    /// invariants of a real state.
     fn settled(&self) -> Self {
         let mut settled = self.clone();
         for volume in self.volumes.values().filter(|volume| !is_settled(volume)) {

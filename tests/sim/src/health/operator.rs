@@ -73,7 +73,9 @@ impl HealthWorld {
         let memory_mib = 512 * self.rng.between(1, 7);
         let spec = VmSpec { memory_mib, disks, nics: vec![self.new_nic()], ..small_vm(name) }.with_ports();
         let home = self.any_node();
-        self.issue(home, Command::CreateVm { spec, home, desired: DesiredVmState::Running })?;
+        let desired =
+            if self.rng.chance(150) { DesiredVmState::Stopped { force: false } } else { DesiredVmState::Running };
+        self.issue(home, Command::CreateVm { spec, home, desired })?;
         let protect = Self::protect(self.state.last_vm_id, Protection::Restart);
         self.issue(home, protect)
     }
@@ -143,7 +145,8 @@ impl HealthWorld {
 
         let facts = HostFacts { failed_pools: BTreeSet::new(), ..self.facts(&self.state) };
         let exposed = self.state.newly_exposed_vms(&before, &facts);
-        if !exposed.is_empty() && !self.has_defect(HealthNegativeControl::NoRefusal) {
+        let is_refused = self.state.may_expose_vms(&before) && !exposed.is_empty();
+        if is_refused && !self.has_defect(HealthNegativeControl::NoRefusal) {
             self.trace.line(NOW, format_args!("refused, and undone: {exposed:?}"));
             self.outcome.milestones.reach(HealthMilestone::Refused);
             self.state = before;
