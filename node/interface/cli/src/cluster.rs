@@ -187,7 +187,7 @@ fn status_text(cluster: &ClusterView, verbose: bool) -> String {
     let mut text = format!(
         "{}\n{}",
         summary_text(cluster, verbose),
-        node::node_table(&naturally_sorted(&cluster.nodes, |node| &node.name))
+        node::node_table(&naturally_sorted(cluster.nodes.clone(), |node| &node.name))
     );
     text.push_str(&healing_text(&cluster.healing));
 

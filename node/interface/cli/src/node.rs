@@ -125,9 +125,9 @@ pub(crate) async fn run(context: &CliContext, verb: NodeSubcommand) -> Result<()
         NodeSubcommand::Join(verb) => join(context.format, verb).await,
         NodeSubcommand::Run(verb) => Ok(context.daemon.run(client.socket(), *verb).await?),
         NodeSubcommand::Readdress(verb) => readdress::run(context.format, verb),
-        NodeSubcommand::List => {
-            context.show_read(&client.nodes().await?, |nodes| node_table(&naturally_sorted(nodes, |node| &node.name)))
-        }
+        NodeSubcommand::List => context.show_read(&client.nodes().await?, |nodes| {
+            node_table(&naturally_sorted(nodes.as_slice(), |node| &node.name))
+        }),
         NodeSubcommand::Show { name } => {
             context.show_read(&suggest::or_similar_node(client, &name, client.node(&name).await).await?, node_details)
         }

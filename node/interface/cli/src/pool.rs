@@ -83,9 +83,9 @@ pub(crate) async fn run(context: &CliContext, verb: PoolSubcommand) -> Result<()
     let client = &context.client;
     match verb {
         PoolSubcommand::Add(verb) => add(context, verb).await,
-        PoolSubcommand::List => {
-            context.show_read(&client.pools().await?, |pools| pool_table(&naturally_sorted(pools, |pool| &pool.place)))
-        }
+        PoolSubcommand::List => context.show_read(&client.pools().await?, |pools| {
+            pool_table(&naturally_sorted(pools.as_slice(), |pool| &pool.place))
+        }),
         PoolSubcommand::Set { name, url: Some(url), .. } => {
             let pool = client.set_pool_url(&name, &SetPoolUrl { url }).await?;
             show(context.format, &pool, |pool| format!("pool {} is now at {}\n", pool.place, pool.path))

@@ -35,11 +35,15 @@ impl<'a> NaturalKey<'a> {
     }
 }
 
-/// A copy of `objects` in the natural order of their names. The API's own order stays, because its pages rely on it.
-pub fn naturally_sorted<T: Clone>(objects: &[T], name: impl Fn(&T) -> &String) -> Vec<T> {
-    let mut sorted: Vec<&T> = objects.iter().collect();
-    sorted.sort_by_cached_key(|object| NaturalKey::of(name(*object)));
-    sorted.into_iter().cloned().collect()
+/// `objects` in the natural order of their names. The API has another order, because its pages rely on it.
+pub fn naturally_sorted<T>(objects: impl Into<Vec<T>>, name: impl Fn(&T) -> &String) -> Vec<T> {
+    // The keys borrow from the objects, which therefore cannot move while they are compared.
+    let objects = objects.into();
+    let mut order = Vec::from_iter(0..objects.len());
+    order.sort_by_cached_key(|index| NaturalKey::of(name(&objects[*index])));
+
+    let mut objects = Vec::from_iter(objects.into_iter().map(Some));
+    order.into_iter().filter_map(|index| objects[index].take()).collect()
 }
 
 #[cfg(test)]

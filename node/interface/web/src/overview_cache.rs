@@ -107,14 +107,14 @@ impl OverviewCache {
             backend.repositories(),
             backend.backup_tasks(),
         )?;
-        cluster.nodes = naturally_sorted(&cluster.nodes, |node| &node.name);
+        cluster.nodes = naturally_sorted(cluster.nodes, |node| &node.name);
         Ok(ClusterOverview {
             now: now_ms(),
             ttl_ms: overview_ttl_ms(cluster.nodes.len(), vms.len() + volumes.len()),
             cluster,
-            vms: naturally_sorted(&vms, |vm| &vm.name),
-            pools: naturally_sorted(&pools, |pool| &pool.place),
-            volumes: naturally_sorted(&volumes, |volume| &volume.name),
+            vms: naturally_sorted(vms, |vm| &vm.name),
+            pools: naturally_sorted(pools, |pool| &pool.place),
+            volumes: naturally_sorted(volumes, |volume| &volume.name),
             snapshots,
             backup_jobs,
             operations,

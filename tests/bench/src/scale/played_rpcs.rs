@@ -21,7 +21,7 @@ use pollux_wire::{
     rpc_method_numbers::{FORWARD, FORWARD_FOR},
 };
 use serde::{Deserialize, de::IgnoredAny};
-use serde_json::{Map, Value, json};
+use serde_json::json;
 
 const GIB: u64 = 1 << 30;
 
@@ -53,65 +53,69 @@ pub(super) fn now_ms() -> u64 {
 }
 
 impl PlayedService {
-    fn respond(&self, request: Request) -> Value {
+    /// The response as JSON. It is written as text, because a tree of values for 95 hosts would take more of the shared
+    /// cores than the daemon that is measured.
+    fn respond(&self, request: Request) -> String {
         let state = self.log.watch().borrow().state.clone();
         let vms = || state.vms_owned_by(self.node);
         match request {
             Request::Doing(vm) => vm_status(vm),
-            Request::VmStatuses(vms) => vms.into_iter().map(vm_status).collect(),
+            Request::VmStatuses(vms) => array(vms.into_iter().map(vm_status)),
             Request::Volume(volume) => volume_status(&state, volume),
-            Request::Volumes(volumes) => volumes.into_iter().map(|id| volume_status(&state, id)).collect(),
+            Request::Volumes(volumes) => array(volumes.into_iter().map(|id| volume_status(&state, id))),
             Request::Pools => {
                 let pools = state.pools.values().filter(|pool| pool.is_on(self.node));
-                pools.map(|pool| pool_status(&state, pool.id)).collect()
+                array(pools.map(|pool| pool_status(&state, pool.id)))
             }
             Request::Compared => {
                 let result = json!({ "at": now_ms(), "by": "scrub", "whole": true, "left_out": 0, "differs": [] });
-                vms().flat_map(|vm| &vm.spec.disks).map(|disk| json!([disk.volume, result])).collect()
+                let result = result.to_string();
+                array(vms().flat_map(|vm| &vm.spec.disks).map(|disk| format!("[{},{result}]", disk.volume.0)))
             }
-            Request::Troubles => json!({ "waits": {}, "unsaved": {}, "clock": now_ms() }),
+            Request::Troubles => json!({ "waits": {}, "unsaved": {}, "clock": now_ms() }).to_string(),
             Request::Usage => {
                 let usage =
                     ResourceUsageSample { at: now_ms(), cpu_percent: 12.5, memory_bytes: GIB, ..Default::default() };
-                let vms: Map<String, Value> = vms().map(|vm| (vm.id.0.to_string(), json!(usage))).collect();
-                json!({ "host": usage, "vms": vms })
+                let usage = json!(usage).to_string();
+                let vms = Vec::from_iter(vms().map(|vm| format!(r#""{}":{usage}"#, vm.id.0))).join(",");
+                format!(r#"{{"host":{usage},"vms":{{{vms}}}}}"#)
             }
-            Request::Port => json!({ "Err": "this host is played" }),
-            Request::CanRun(IgnoredAny) => json!([]),
-            Request::Suitability(IgnoredAny) => json!({ "unmet": [] }),
-            Request::Reach(IgnoredAny) => json!({ "cut_off": {}, "held_back_ms": 0 }),
+            Request::Port => json!({ "Err": "this host is played" }).to_string(),
+            Request::CanRun(IgnoredAny) => json!([]).to_string(),
+            Request::Suitability(IgnoredAny) => json!({ "unmet": [] }).to_string(),
+            Request::Reach(IgnoredAny) => json!({ "cut_off": {}, "held_back_ms": 0 }).to_string(),
         }
     }
 }
 
-fn pool_status(state: &ClusterState, pool: PoolId) -> Value {
-    let mut replicas = Vec::new();
-    for volume in state.volumes_in(pool) {
-        for (id, replica) in &volume.replicas {
-            if replica.pool == pool {
-                replicas.push((id, 10 * GIB));
-            }
-        }
-    }
-    let space = json!({ "size": 20_000 * GIB, "free": 15_000 * GIB, "used": 5_000 * GIB, "replicas": replicas });
-    json!({ "pool": pool, "space": { "Ok": space } })
+fn array(elements: impl Iterator<Item = String>) -> String {
+    format!("[{}]", Vec::from_iter(elements).join(","))
 }
 
-fn vm_status(vm: VmId) -> Value {
-    json!({
-        "runtime": "running", "addresses": [format!("10.1.{}.{}", vm.0 / 256, vm.0 % 256)], "more_addresses": 0,
-        "output_held": false, "progress": null, "trouble": null, "unsaved": null, "cut_off": null,
-        "agent_silent_since": null, "comparison": null, "cost": null,
-    })
+fn pool_status(state: &ClusterState, pool: PoolId) -> String {
+    let replicas = state.volumes_in(pool).flat_map(|volume| &volume.replicas);
+    let replicas = replicas.filter(|(_, replica)| replica.pool == pool);
+    let replicas = array(replicas.map(|(id, _)| format!("[{},{}]", id.0, 10 * GIB)));
+    let [size, free, used] = [20_000, 15_000, 5_000].map(|gib| gib * GIB);
+    let space = format!(r#"{{"size":{size},"free":{free},"used":{used},"replicas":{replicas}}}"#);
+    format!(r#"{{"pool":{},"space":{{"Ok":{space}}}}}"#, pool.0)
 }
 
-fn volume_status(state: &ClusterState, id: VolumeId) -> Value {
-    let Some(volume) = state.volumes.get(&id) else { return Value::Null };
-    let replica = |id| {
+fn vm_status(vm: VmId) -> String {
+    const REST: &str = concat!(
+        r#""runtime":"running","more_addresses":0,"output_held":false,"progress":null,"trouble":null,"#,
+        r#""unsaved":null,"cut_off":null,"agent_silent_since":null,"comparison":null,"cost":null"#
+    );
+    format!(r#"{{"addresses":["10.1.{}.{}"],{REST}}}"#, vm.0 / 256, vm.0 % 256)
+}
+
+fn volume_status(state: &ClusterState, id: VolumeId) -> String {
+    let Some(volume) = state.volumes.get(&id) else { return "null".to_owned() };
+    let replicas = array(volume.replicas.keys().map(|id| {
         let in_sync = volume.in_sync.contains(id);
-        json!({ "id": id, "sound": in_sync, "reached": in_sync, "lacks": 0, "copied": 0, "why": null })
-    };
-    json!({ "replicas": volume.replicas.keys().map(replica).collect::<Vec<_>>(), "open": 0, "trouble": null })
+        format!(r#"{{"id":{},"sound":{in_sync},"reached":{in_sync},"lacks":0,"copied":0,"why":null}}"#, id.0)
+    }));
+    format!(r#"{{"replicas":{replicas},"open":0,"trouble":null}}"#)
 }
 
 impl PeerRequestHandler for PlayedService {
@@ -139,7 +143,7 @@ impl PeerRequestHandler for PlayedService {
                 _ => return self.consensus.serve(&peer, method, &body),
             };
             let request = request.map_err(RpcErrorReply::malformed)?;
-            Ok(self.respond(request).to_string().into())
+            Ok(self.respond(request).into())
         })
     }
 

@@ -202,7 +202,7 @@ pub(crate) async fn run(context: &CliContext, verb: VmSubcommand) -> Result<(), 
         VmSubcommand::Export { name } => export::run(context, &name).await,
         VmSubcommand::List(filter) => {
             let vms = context.client.list_vms(&filter.into()).await?;
-            context.show_read(&vms, |vms| view::vm_table(&naturally_sorted(vms, |vm| &vm.name), now_ms()))
+            context.show_read(&vms, |vms| view::vm_table(&naturally_sorted(vms.as_slice(), |vm| &vm.name), now_ms()))
         }
         VmSubcommand::Show { name, verbose } => context
             .show_read(&suggest::find_vm(&context.client, &name).await?, |vm| view::vm_details(vm, now_ms(), verbose)),

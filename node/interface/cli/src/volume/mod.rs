@@ -214,7 +214,7 @@ pub(crate) async fn run(context: &CliContext, verb: VolumeSubcommand) -> Result<
         VolumeSubcommand::Import(verb) => import_export::import(context, verb).await,
         VolumeSubcommand::Export(verb) => import_export::export(context, verb).await,
         VolumeSubcommand::List(filter) => context.show_read(&client.list_volumes(&filter.into()).await?, |volumes| {
-            view::volume_table(&naturally_sorted(volumes, |volume| &volume.name))
+            view::volume_table(&naturally_sorted(volumes.as_slice(), |volume| &volume.name))
         }),
         VolumeSubcommand::Show { name } => {
             let volume = suggest::or_similar_volume(client, &name, client.volume(&name).await).await?;
