@@ -87,6 +87,7 @@ fn config(socket: &Path, verb: NodeRunArgs) -> DaemonRunConfig {
         stop_guests: verb.stop_guests,
         keep_guests: verb.keep_guests,
         reset_by: verb.reset_by,
+        wall: daemon::WallClock::default(),
     }
 }
 

@@ -478,6 +478,16 @@ impl TestCluster {
         let _ = self.run("n1", "guard decide on --force").code(0);
     }
 
+    /// Asserts that no running guest has sent a frame that its guard drops, or would drop.
+    ///
+    /// # Panics
+    /// If one has.
+    #[track_caller]
+    pub fn assert_no_guard_drops(&self) {
+        let guards: serde_json::Value = self.run("n1", "guard show").json();
+        assert_eq!(guards["drops"], serde_json::json!([]));
+    }
+
     /// Waits until every node reports all nodes alive, ignoring other problems.
     ///
     /// # Panics

@@ -240,8 +240,7 @@ fn kvm_guest_keeps_to_one_numa_node() {
 
         cluster.restart_with("n1", &["--numa", "off"]);
         // The restart may yet take its replica out of sync.
-        let _: Value = cluster.run("n2", "vm migrate web --to n1 --remote-storage").json();
-        cluster.wait_running_on("n1");
+        cluster.migrate_with("n2", "n1", &["--remote-storage"]);
         assert_eq!(numa_placement(&cluster, "n1"), (BTreeSet::from(["0-1".to_owned()]), "default".to_owned()));
     });
 }

@@ -165,6 +165,7 @@ fn check_release(version: &str) {
     let boot = web.boot_id();
     cluster.migrate("n1", "n1");
     assert_eq!(web.boot_id(), boot);
+    cluster.assert_no_guard_drops();
     if found.in_tpm.is_some() {
         assert_eq!(tpm::read(&web), found.in_tpm);
     }

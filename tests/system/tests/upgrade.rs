@@ -38,6 +38,7 @@ fn vm_migrates_between_successive_releases() {
     // The `cluster upgrade` of the previous release waits for this after its last host.
     cluster.wait_healthy();
     cluster.run("n1", "guard decide on").assert_refused(exit::CONFLICT, &["less than an hour"]);
+    cluster.assert_no_guard_drops();
     cluster.wait_settled("n2");
 }
 

@@ -182,15 +182,6 @@ fn change_nics(vm: &mut Vm, change: impl FnMut(&mut Nic)) {
     vm.next_spec.take_if(|next| **next == vm.spec);
 }
 
-/// Gives the running guest the guards of `next` at once. A guard for another network waits until its NIC is there.
-pub(super) fn take_over_guards(now: &mut VmSpec, next: &VmSpec) {
-    for nic in &mut now.nics {
-        if let Some(changed) = next.nics.iter().find(|changed| changed.is_same_connection(nic)) {
-            nic.guard.clone_from(&changed.guard);
-        }
-    }
-}
-
 /// Refuses a guard that lets a VM of a user with limits send more than a new NIC may. A NIC keeps the exceptions that
 /// somebody else gave it, as long as it stays on its network.
 pub(super) fn check_not_weakened(

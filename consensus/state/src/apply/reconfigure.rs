@@ -2,9 +2,7 @@
 
 use alloc::{boxed::Box, format, string::String, vec::Vec};
 
-use super::{
-    ApplyResult, EventSubject, LogEntryApplier, nic_guards::take_over_guards, volume_snapshots::check_writable,
-};
+use super::{ApplyResult, EventSubject, LogEntryApplier, volume_snapshots::check_writable};
 use crate::{
     apply::lookup::VmTerm,
     command::{ApplyOutcome, Refusal},
@@ -250,4 +248,13 @@ impl LogEntryApplier<'_> {
 
 fn has_volume(disks: &[AttachedDisk], volume: VolumeId) -> bool {
     disks.iter().any(|disk| disk.volume == volume)
+}
+
+/// Gives the running guest the guards of `next` at once. A guard for another network waits until its NIC is there.
+fn take_over_guards(now: &mut VmSpec, next: &VmSpec) {
+    for nic in &mut now.nics {
+        if let Some(changed) = next.nics.iter().find(|changed| changed.is_same_connection(nic)) {
+            nic.guard.clone_from(&changed.guard);
+        }
+    }
 }

@@ -112,6 +112,22 @@ fn a_limited_user_cannot_weaken_a_guard() {
 }
 
 #[test]
+fn an_address_is_taken_before_its_nic_has_come_to_the_network() {
+    let mut cluster = with_teams();
+    cluster.propose_as("shop", tagged_vm("web", &[], Some(21), "")).unwrap();
+    cluster.propose_as("hr", tagged_vm("db", &[], Some(20), "")).unwrap();
+    cluster.accept(N1, add_to_web(&["192.0.2.7"]));
+    cluster.accept(N1, VmCommand::SetDesired { vm: WEB, desired: DesiredVmState::Running, home: None });
+    cluster.accept(N1, claim(0, cluster.state.nodes[&N1].incarnation));
+    let add_to_db = || change_guard(VmId(2), spec("db").nics[0].mac, &["192.0.2.7"]);
+    cluster.clone().propose_as("hr", add_to_db()).unwrap();
+
+    cluster.accept(N1, change_web_nic(&cluster, |nic| nic.vlan = Some(20)));
+    assert_eq!(cluster.web().spec.nics[0].vlan, Some(21));
+    assert!(matches!(cluster.propose_as("hr", add_to_db()), Err(Refusal::Forbidden(_))));
+}
+
+#[test]
 fn an_upgrade_guards_the_vms_of_teams_and_leaves_the_others_to_an_admin() {
     let mut cluster = ClusterStateFixture::three_nodes();
     cluster.restart_all_at(GUARDS_SINCE - 1);

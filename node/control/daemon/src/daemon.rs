@@ -72,6 +72,7 @@ pub(crate) struct DaemonParts {
     pub(crate) image_tool: QemuImg,
     pub(crate) node_backups: NodeBackups,
     pub(crate) sysrq_trigger: Option<PathBuf>,
+    pub(crate) wall: WallClock,
 }
 
 impl Daemon {
@@ -82,7 +83,7 @@ impl Daemon {
             identity: parts.identity,
             consensus: parts.consensus,
             ids: IdGenerator::random(),
-            wall: WallClock::default(),
+            wall: parts.wall,
         });
         let peers = Arc::new(PeerClient { cluster: cluster.clone(), endpoint: parts.endpoint, local_handler });
         let local = Arc::new(LocalRuntime::new(cluster.identity.name().to_owned(), parts.hypervisor));

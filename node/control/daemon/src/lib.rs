@@ -73,3 +73,4 @@ pub use pollux_agent::qemu::{RESCUER_ARGUMENT, run_rescuer};
 pub use pollux_backup::{WORKER_ARGUMENT, WorkerProgram, run_worker};
 pub use pollux_pools::{RBD_WORKER_ARGUMENT, ScrubSettings, run_rbd_worker};
 pub use pollux_raft::{entry_drop::EntryDropError, quorum_loss_recovery::SurvivorLogError};
+pub use pollux_stamps::WallClock;

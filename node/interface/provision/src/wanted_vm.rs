@@ -20,9 +20,7 @@ use crate::resources::{Site, VmResource};
 impl VmResource {
     /// The request for a new VM, without the rules about VMs that do not exist yet.
     pub(crate) fn to_create(&self, site: &Site, name: &str, exists: impl Fn(&String) -> bool) -> PartialVm {
-        let mut vm = PartialVm::from(self.settings.clone());
-        vm.settings.name = Some(name.to_owned());
-        vm.settings.managed_by = Some(site.name.clone());
+        let mut vm = self.declared(site, name);
         // A new NIC has no VLANs to remove, and a daemon that is not upgraded yet refuses these values.
         for nic in vm.settings.nics.iter_mut().flatten() {
             nic.vlan.take_if(|vlan| *vlan == 0);
@@ -33,6 +31,14 @@ impl VmResource {
             placement.apart_from.retain(is_known);
             placement.together_with.retain(is_known);
         }
+        vm
+    }
+
+    /// The settings in the file, with those that follow from them.
+    fn declared(&self, site: &Site, name: &str) -> PartialVm {
+        let mut vm = PartialVm::from(self.settings.clone());
+        vm.settings.name = Some(name.to_owned());
+        vm.settings.managed_by = Some(site.name.clone());
         if self.implies_uefi() {
             vm.settings.firmware = Some(Firmware::Uefi);
         }
@@ -72,9 +78,7 @@ impl VmResource {
             let given_keys = fields(&self.settings).keys().cloned().collect();
             self.merge_into(current, &given_keys)?
         } else {
-            let mut vm = self.to_create(site, &current.name, |_| true);
-            // With the values that remove a VLAN.
-            vm.settings.nics = PartialVm::from(self.settings.clone()).settings.nics;
+            let mut vm = self.declared(site, &current.name);
             keep_protections(&mut vm.settings, current);
             let template = image.and_then(|image| image.template.as_ref());
             if let Some(template) = template {

@@ -177,8 +177,6 @@ fn job_runs_again_after_the_leaders_clock_was_ahead() {
 
 #[test]
 fn no_backup_expires_while_replicas_differ() {
-    use std::os::unix::fs::FileExt;
-
     let cluster = TestCluster::new(2);
     cluster.add_pools("fast");
     cluster.add_vault("");
@@ -192,10 +190,7 @@ fn no_backup_expires_while_replicas_differ() {
     };
     assert_eq!(backups_after_run(), 1);
 
-    let mut files =
-        std::fs::read_dir(cluster.dir().join("n1-fast")).unwrap().map(|file| file.unwrap().path().join("data"));
-    let file = files.find(|path| path.exists()).unwrap();
-    std::fs::File::options().write(true).open(file).unwrap().write_all_at(b"decay", 0).unwrap();
+    cluster.damage_replica(0);
     cluster.run("volume verify data").failed(10, &["data"]);
     assert_eq!(backups_after_run(), 2);
 

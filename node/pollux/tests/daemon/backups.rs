@@ -44,6 +44,13 @@ impl TestCluster {
         (vault, sheet)
     }
 
+    /// Changes bytes in the only replica in `n1:fast`, behind the daemon's back.
+    pub(crate) fn damage_replica(&self, offset: u64) {
+        let mut files = fs::read_dir(self.dir().join("n1-fast")).unwrap().map(|file| file.unwrap().path().join("data"));
+        let file = fs::File::options().write(true).open(files.find(|path| path.exists()).unwrap()).unwrap();
+        std::os::unix::fs::FileExt::write_all_at(&file, b"decay", offset).unwrap();
+    }
+
     pub(crate) fn volume_content(&self, name: &str) -> Vec<u8> {
         let file = tempfile::tempdir().unwrap();
         self.retry(&format!("volume export {name} --format raw --to {}/disk", file.path().display()));

@@ -50,6 +50,7 @@ struct TestNode {
     name: String,
     shutdown: ShutdownSignal,
     killed: CancellationToken,
+    wall: daemon::WallClock,
     daemon: Option<JoinHandle<Result<(), DaemonRunError>>>,
 }
 
@@ -191,6 +192,7 @@ impl TestCluster {
             stop_guests: self.stop_guests,
             ..config(self.state_dir(name), self.socket(name))
         };
+        let wall = config.wall.clone();
         let shutdown = ShutdownSignal::default();
         let killed = CancellationToken::new();
         let host = self.hosts.host(name);
@@ -204,7 +206,13 @@ impl TestCluster {
             ended.unwrap_or(Ok(())).inspect_err(|error| tracing::error!(%error, "the daemon has failed"))
         });
         self.nodes.retain(|node| node.name != name);
-        self.nodes.push(TestNode { name: name.to_owned(), shutdown, killed, daemon: Some(daemon) });
+        self.nodes.push(TestNode { name: name.to_owned(), shutdown, killed, wall, daemon: Some(daemon) });
+    }
+
+    /// Sets the wall clock of a daemon ahead, until it stops.
+    pub(crate) fn set_clock_ahead(&self, name: &str, hours: i64) {
+        let node = self.nodes.iter().find(|node| node.name == name).unwrap();
+        node.wall.inject_skew(hours * 3_600_000, (Instant::now() + Duration::from_hours(1)).into());
     }
 
     /// Asks a daemon to exit and keep its guests for the next one. [`Self::stop`] waits for that.
@@ -404,6 +412,7 @@ pub(crate) fn config(dir: PathBuf, socket: PathBuf) -> DaemonRunConfig {
         stop_guests: Duration::ZERO,
         keep_guests: Duration::ZERO,
         reset_by: None,
+        wall: daemon::WallClock::default(),
     }
 }
 

@@ -99,6 +99,26 @@ pub(crate) fn serve_webhook() -> (SocketAddr, Arc<Mutex<Vec<NotificationMessage>
 }
 
 #[test]
+fn mail_is_not_sent_unencrypted_after_starttls_has_failed() {
+    let cluster = TestCluster::new(1);
+    let listener = TcpListener::bind(address(9)).unwrap();
+    cluster.run(&format!("notify add ops --mail ops@example.org --smtp {}", address(9))).success();
+    let sending = cluster.spawn("notify test ops");
+
+    let (mut server, _) = listener.accept().unwrap();
+    write!(server, "220 relay\r\n").unwrap();
+    let mut commands = BufReader::new(server.try_clone().unwrap()).lines().map_while(Result::ok);
+    for reply in ["250-relay\r\n250 STARTTLS", "454 no certificate"] {
+        commands.next().unwrap();
+        write!(server, "{reply}\r\n").unwrap();
+    }
+    let next = commands.next();
+    assert!(next.as_ref().is_none_or(|command| command == "QUIT"), "{next:?}");
+    drop((commands, server));
+    sending.join().unwrap().failed(4, &["offers STARTTLS, which fails", "smtp://"]);
+}
+
+#[test]
 fn mail_is_encrypted_if_the_server_offers_that() {
     let cluster = TestCluster::new(1);
     let smtp = address(9);

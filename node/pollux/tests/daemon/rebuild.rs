@@ -1,6 +1,6 @@
 //! Rebuilds of lost replicas, drains that take replicas along, and racks.
 
-use std::{fs, os::unix::fs::FileExt as _};
+use std::fs;
 
 use serde_json::Value;
 
@@ -67,9 +67,7 @@ fn replicas_of_a_dead_founder_are_rebuilt_in_another_rack() {
 fn drain_takes_replicas_along_unless_they_differ() {
     let cluster = with_pools(3);
     import(&cluster, "data", "--pool n1:fast --pool n2:fast");
-    let files = fs::read_dir(cluster.dir().join("n1-fast")).unwrap().map(|file| file.unwrap().path().join("data"));
-    let file = files.into_iter().find(|path| path.exists()).unwrap();
-    fs::File::options().write(true).open(file).unwrap().write_all_at(b"decay", 1 << 20).unwrap();
+    cluster.damage_replica(1 << 20);
     cluster.run("volume verify data").failed(10, &["data"]);
     cluster.run("volume replica remove data n2:fast").failed(4, &["may be the right one", "--repair --from"]);
     cluster.run("volume create logs --size 1M --pool n2:fast").success();

@@ -26,6 +26,26 @@ fn deleted_vm_returns_with_its_data_beside_its_successor() {
 }
 
 #[test]
+fn clock_that_is_a_day_ahead_of_the_others_purges_nothing() {
+    let cluster = TestCluster::led_by_n1(3);
+    cluster.add_pools("fast");
+    cluster.add_vault("");
+    cluster.run("vm create web --kernel /boot/vmlinuz --node n1 --no-start").success();
+    cluster.run("backup job create daily --vms web --every 1d").success();
+    cluster.run("volume create data --size 1M --pool n1:fast").success();
+    cluster.run("volume delete data --yes").success();
+
+    // The pass that begins the job's run would also purge the volume.
+    cluster.set_clock_ahead("n1", 25);
+    cluster.wait_json("backup list web", |backups| backups[0].is_object());
+    assert_eq!(cluster.names("volume undelete"), ["data"]);
+
+    cluster.set_clock_ahead("n2", 25);
+    cluster.set_clock_ahead("n3", 25);
+    wait_until("the purge", || cluster.names("volume undelete"), Vec::is_empty);
+}
+
+#[test]
 fn purge_and_pool_removal_delete_the_files() {
     let cluster = TestCluster::with_pool();
     let [purged, last] = ["a", "bb"].map(|name| {

@@ -103,6 +103,8 @@ pub struct DaemonRunConfig {
     pub keep_guests: Duration,
     /// The sysrq trigger file. `None`: fault injection cannot reset this host.
     pub reset_by: Option<PathBuf>,
+    /// The clock that tells dates.
+    pub wall: pollux_stamps::WallClock,
 }
 
 /// Runs the daemon with QEMU guests until SIGTERM, SIGINT or SIGUSR2.
@@ -555,6 +557,7 @@ async fn open_daemon(
         image_tool,
         node_backups: NodeBackups::new(config.backup_worker.clone(), cgroup),
         sysrq_trigger: config.reset_by.clone(),
+        wall: config.wall.clone(),
     };
     let daemon = Arc::new_cyclic(|daemon: &Weak<Daemon>| Daemon::new(parts, daemon.clone()));
 

@@ -196,10 +196,11 @@ impl VolumeService {
         let state = self.cluster.current_state().await;
         let volume = find_volume(&state, name)?;
         let replica = find_replica(&state, volume, place)?;
-        let is_comparable = volume.in_sync.contains(&replica)
+        let may_be_right = volume.mismatched.contains(&replica)
+            && volume.in_sync.contains(&replica)
             && volume.replicas[&replica].is_healthy()
             && state.is_replica_up(volume, replica, &self.cluster.down_nodes().await);
-        if is_comparable && volume.mismatched.contains(&replica) {
+        if may_be_right {
             let message = format!("the replicas of volume {name} differ, and the one in {place} may be the right one");
             let repair = pollux_api::VerifyVolume::repair_hint(name, volume.in_sync.len());
             let hint = format!("nothing was changed; repair them first: {repair}");
