@@ -48,6 +48,11 @@ pub const THROTTLE_PERCENTS: [u8; 6] = [20, 40, 60, 80, 90, THROTTLE_PERCENT_MAX
 /// The last step, in percent.
 pub const THROTTLE_PERCENT_MAX: u8 = 99;
 
+/// The share of the allowed pause that the commit may take. The last pages and the device state need the rest.
+pub(crate) fn commit_ms_max(budget_ms: u64) -> u64 {
+    budget_ms / 4
+}
+
 /// The next step of the throttle, if there is one.
 #[must_use]
 pub fn next_throttle_step(percent: u8) -> Option<u8> {
@@ -142,6 +147,8 @@ impl ConvergenceTracker {
     ) -> PrecopyRoundVerdict {
         self.measure_rates(report, pending_pages);
 
+        // A slower commit is not the guest's fault, and may have passed: it is timed again before the pause.
+        let commit_ms = commit_ms.min(commit_ms_max(budget_ms));
         let predicted = self.blackout_ms(pending_pages, commit_ms);
         // True if the dirty pages fell below `percent` of the previous round's. The first round counts as progress.
         let shrunk = |percent: u64| {

@@ -193,6 +193,15 @@ fn slow_quorum_is_retried_for_limited_rounds() {
 }
 
 #[test]
+fn read_that_was_slow_once_does_not_doom_the_migration() {
+    let (mut rig, fx) = probing();
+    assert_eq!(rig.confirm(&fx, 1_000), [VmEffect::SendRound { round: 2 }]);
+    rig.send(VmEvent::RoundDelivered(round(10, 1)));
+    let fx = rig.send(VmEvent::DirtyPagesScanned { pending_pages: 0, took_ms: 0 });
+    assert_eq!(rig.confirm(&fx, 2), [VmEffect::Pause]);
+}
+
+#[test]
 fn leader_loss_restarts_the_quorum_probe() {
     let (mut rig, old) = probing();
     let fx = rig.send(VmEvent::LeaderLost);

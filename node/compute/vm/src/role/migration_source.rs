@@ -29,8 +29,6 @@ use crate::{
     role::{ReleasingRole, RoleTransition, RunningRole, VmRole},
 };
 
-/// The commit may take the blackout budget divided by this.
-const COMMIT_BUDGET_DIVISOR: u64 = 4;
 /// Maximum number of attempts while the quorum is too slow, with a round between them.
 const SLOW_QUORUM_ROUNDS_MAX: u32 = 10;
 
@@ -475,8 +473,7 @@ impl MigrationSourceRole {
         if self.pause_throughout {
             return self.pause(core, fx, MigrationStage::Copying);
         }
-        // The commit may use only a share of the allowed pause. The last pages and the device state need the rest.
-        if u64::from(took_ms) * COMMIT_BUDGET_DIVISOR <= self.blackout_budget_ms {
+        if u64::from(took_ms) <= convergence::commit_ms_max(self.blackout_budget_ms) {
             return self.pause(core, fx, MigrationStage::SwitchingOver);
         }
 
