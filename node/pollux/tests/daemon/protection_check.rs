@@ -88,6 +88,20 @@ fn commands_that_end_a_protection_are_refused() {
 }
 
 #[test]
+fn giving_up_a_replica_that_is_still_to_come_is_refused() {
+    let mut cluster = TestCluster::new(3);
+    cluster.pool("n1", "fast");
+    cluster.pool("n2", "fast");
+    cluster.stop("n2");
+    cluster.wait_down("n2");
+    cluster.run("volume create data --size 1M").success();
+    cluster.run("vm create web --volume data --node n1 --protect restart --wait").success();
+
+    cluster.run("volume set data --replicas 1").failed(4, &AT_RISK);
+    cluster.run("volume set data --replicas 1 --allow-unprotected").success();
+}
+
+#[test]
 fn maintenance_needs_no_override() {
     let mut cluster = with_web();
     cluster.run("vm place web --only-on n1 --only-on n2").success();

@@ -73,7 +73,7 @@ impl NodeService {
 
     pub(crate) async fn set_memory_budget(&self, name: &str, request: SetMemoryBudget) -> Result<NodeView, ApiError> {
         let node = find_node(&*self.cluster.current_state().await, name)?.id;
-        self.cluster.propose(Command::SetMemoryBudget { node, mib: request.mib }).await?;
+        self.vms.healing.propose_if_safe(Command::SetMemoryBudget { node, mib: request.mib }).await?;
         self.node(name).await
     }
 

@@ -54,7 +54,10 @@ impl VolumeService {
         }
 
         // Dry-run all commands, so that none runs if the last would be rejected.
-        self.cluster.dry_run(&state, &commands)?;
+        let after = self.cluster.dry_run(&state, &commands)?;
+        if request.replicas.is_some() {
+            self.healing.check_safe(&state, &after).await?;
+        }
         for command in commands {
             self.cluster.propose(command).await?;
         }
