@@ -4,6 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use pollux_wire::{
     limits, rpc_error_codes,
     rpc_headers::{RpcRequestHeader, RpcStreamKind},
@@ -39,6 +40,7 @@ struct InboundConnection {
     class: TrafficClass,
     calls: Semaphore,
     sessions: Semaphore,
+    allowance: Mutex<StreamAllowance>,
     congestion: Option<CongestionHandle>,
 }
 
@@ -52,15 +54,15 @@ pub(crate) async fn serve(
     let calls = Semaphore::new(shared.limits.calls_per_connection);
     let sessions = Semaphore::new(shared.limits.sessions_per_connection);
     let congestion = CongestionHandle::of(connection.congestion_state());
-    let inbound = Arc::new(InboundConnection { shared, peer, class, calls, sessions, congestion });
+    let allowance = Mutex::new(StreamAllowance::new(connection.clone()));
+    let inbound = Arc::new(InboundConnection { shared, peer, class, calls, sessions, allowance, congestion });
     tracing::debug!(node = %peer.node, address = %peer.address, ?class, "a peer connected");
 
-    let mut allowance = StreamAllowance::new();
     // The transport limits the number of these tasks, since a peer has a limited number of streams.
     while let Ok((send, recv)) = connection.accept_bi().await.map(stream::wrap) {
         // Only a bulk connection has sessions. Each open stream's task holds one reference.
         if class == TrafficClass::Bulk {
-            allowance.grow_for(Arc::strong_count(&inbound), &connection);
+            inbound.allowance.lock().grow_for(Arc::strong_count(&inbound));
         }
         let task_inbound = inbound.clone();
         let stop = inbound.shared.stop.clone();
@@ -133,6 +135,7 @@ impl InboundConnection {
     }
 
     async fn serve_call(&self, request: RpcRequestHeader, mut send: SendStream, mut recv: RecvStream) {
+        self.allowance.lock().grow_for_calls();
         let until = Instant::now() + caller_timeout(request);
         let Some((body, permit)) = self.admit(request, &self.calls, &mut send, &mut recv, until).await else { return };
 

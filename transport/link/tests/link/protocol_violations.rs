@@ -1,5 +1,6 @@
 //! Peers with a valid certificate that violate the protocol. They write raw bytes instead of using an endpoint.
 
+use futures::FutureExt as _;
 use pollux_link::PeerMembershipRole;
 use pollux_wire::{
     VERSION,
@@ -90,4 +91,26 @@ async fn sizes_and_kinds_are_checked_by_the_receiver_too() {
     assert_eq!((counters.calls_served, counters.sessions_served), (0, 0));
     // The connection still serves valid requests.
     assert_eq!(send_raw(&connection, &header.to_bytes()).await.unwrap().status, RpcResponseStatus::Done);
+}
+
+#[tokio::test]
+async fn peer_gets_few_streams_until_it_makes_calls() {
+    let authority = authority(1);
+    let node = start(&authority, 1, PeerMembershipRole::Member);
+    let (_endpoint, connecting) = connect(Some(&identity(&authority, 2, PeerMembershipRole::Member)), &node);
+    let connection = connecting.await.unwrap();
+    assert_eq!(send_hello(&connection, &hello().to_bytes()).await.verdict, HandshakeVerdict::Accepted);
+    // The node learns of a stream only when something is sent on it.
+    let open_all = || Vec::from_iter(std::iter::from_fn(|| connection.open_bi().now_or_never()?.ok()));
+
+    let mut streams = open_all();
+    assert!((1..=16).contains(&streams.len()), "{}", streams.len());
+
+    let call = RpcRequestHeader { kind: RpcStreamKind::Call, method: ECHO, body_bytes: 0, timeout_ms: 1000 };
+    streams[0].0.write_all(&call.to_bytes()).await.unwrap();
+    eventually("streams for all calls", || {
+        streams.extend(open_all());
+        streams.len() > limits::CALLS_PER_CONNECTION_MAX
+    })
+    .await;
 }
