@@ -83,8 +83,7 @@ impl LogEntryApplier<'_> {
         let mut vm = Vm { spec, home, ..deleted.object.clone() };
         // Another VM has been restored from its backups, and continues them.
         if self.state.vm_with_backup_identity(vm.backup_identity()).is_some() {
-            vm.assigned_backup_identity =
-                Some(BackupIdentity(id, self.proposal.at.max(vm.created_at.saturating_add(1))));
+            vm.assigned_backup_identity = Some(self.new_backup_identity(&vm));
             vm.earlier_backup = None;
         }
         self.state.recycle_bin.vms.remove(&id);
@@ -92,6 +91,17 @@ impl LogEntryApplier<'_> {
         self.assign_disks(id, Some(id));
         self.record_event(EventSubject::vm(id), text);
         Ok(())
+    }
+
+    /// An identity that no VM has, and that this one has not had, even if the proposer's clock is behind.
+    fn new_backup_identity(&self, vm: &Vm) -> BackupIdentity {
+        let BackupIdentity(_, assigned_at) = vm.backup_identity();
+        let earliest = vm.created_at.max(assigned_at).saturating_add(1);
+        let mut identity = BackupIdentity(vm.id, self.proposal.at.max(earliest));
+        while self.state.vm_with_backup_identity(identity).is_some() {
+            identity.1 = identity.1.wrapping_add(1);
+        }
+        identity
     }
 
     /// A NIC whose MAC address another VM has taken gets a spare address, and keeps its port.

@@ -84,9 +84,9 @@ impl ClusterStateTransition<'_> {
 
     /// True if the volume is a snapshot of one that the proposal renames.
     pub(super) fn is_parent_renamed(&self, new: &Volume) -> bool {
-        let Some(VolumeCommand::RenameVolume { volume, name }) = self.volume_command() else { return false };
         let Some(snapshot) = &new.snapshot else { return false };
-        snapshot.source_volume == *volume && new.name == format!("{name}@{}", snapshot.label)
+        let name = self.requested_name(snapshot.source_volume);
+        name.is_some_and(|name| new.name == format!("{name}@{}", snapshot.label))
     }
 }
 

@@ -108,12 +108,28 @@ impl ClusterStateTransition<'_> {
         require(requested && is_unused, "a volume is deleted only on request and when unused", || describe_volume(old))
     }
 
+    /// The name that the proposal gives to a volume.
+    pub(super) fn requested_name(&self, id: VolumeId) -> Option<&str> {
+        if let Command::Backup(BackupCommand::RollBackVm { volume_names, .. }) = &self.proposal.command {
+            return volume_names.iter().rfind(|(volume, _)| *volume == id).map(|(_, name)| name.as_str());
+        }
+        let Some(VolumeCommand::RenameVolume { volume, name }) = self.volume_command() else { return None };
+        (*volume == id).then_some(name)
+    }
+
     /// Checks a volume that was created or undeleted.
     fn check_added_volume(&self, id: VolumeId, new: &Volume) -> CheckResult {
         let what = || describe_volume(new);
         // Another volume may have taken its name while it was in the recycle bin.
         if let Some(deleted) = self.before.recycle_bin.volumes.get(&id) {
-            let expected = Volume { name: new.name.clone(), ..deleted.object.clone() };
+            let mut expected = Volume { name: new.name.clone(), ..deleted.object.clone() };
+            // Its gateway may have left the service too. The next one must fence it.
+            for (id, replica) in &mut expected.replicas {
+                let gateway = new.replicas.get(id).and_then(|replica| replica.gateway);
+                if gateway.zip(replica.gateway).is_some_and(|(next, former)| next.generation > former.generation) {
+                    replica.gateway = gateway;
+                }
+            }
             return require(*new == expected, "an undeleted volume is as it was, but for its name", what);
         }
 
@@ -145,10 +161,7 @@ impl ClusterStateTransition<'_> {
         require(old.created_at == new.created_at, "a volume's creation time never changes", what)?;
 
         // A snapshot is called `VOLUME@LABEL`, so it is also renamed with its volume.
-        let is_renamed = matches!(self.volume_command(), Some(VolumeCommand::RenameVolume { volume, name })
-            if *volume == old.id && *name == new.name)
-            || matches!(&self.proposal.command, Command::Backup(BackupCommand::RollBackVm { volume_names, .. })
-                if volume_names.contains(&(old.id, new.name.clone())));
+        let is_renamed = self.requested_name(old.id) == Some(&new.name);
         let rule = "a volume is renamed only on request";
         require(old.name == new.name || is_renamed || self.is_parent_renamed(new), rule, what)?;
         // `may_grow` also requires that this entry asks for it.
@@ -184,7 +197,11 @@ impl ClusterStateTransition<'_> {
     fn check_generation(&self, old: &Volume, new: &Volume) -> CheckResult {
         // `attached_vm` is its VM. `hold` is a node that works on it while no VM runs with it, such as for an import.
         // Replicas reject older generations, so the new one fences the previous writer (safety rule 4).
+        // A hold that is taken again within one millisecond looks the same.
+        let is_held_anew =
+            matches!(self.volume_command(), Some(&VolumeCommand::HoldVolume { volume, .. }) if volume == old.id);
         let has_changed = old.attached_vm != new.attached_vm
+            || is_held_anew
             || old.hold != new.hold
             || self.before.writer(old) != self.after.writer(new);
         let expected = if has_changed { old.generation.next() } else { old.generation };

@@ -455,6 +455,24 @@ fn only_one_vm_continues_the_backups_of_a_deleted_one() {
     assert_eq!([copy, successor, WEB].map(|vm| cluster.newest_backup_of(vm)), [None, Some(1), None]);
 }
 
+#[test]
+fn vm_that_is_undeleted_twice_at_one_time_shares_its_backups_with_no_other() {
+    let mut cluster = with_job();
+    let mut identities = BTreeSet::new();
+    for name in ["first", "second"] {
+        let origin = Some(RestoreOrigin { identity: cluster.web().backup_identity(), repository: VAULT, time: NOON });
+        cluster.accept(N1, RecycleBinCommand::RecycleVm { vm: WEB });
+        let spec = VmSpec { nics: Vec::new(), ..spec(name) }.into();
+        cluster.accept(N1, BackupCommand::RestoreVm { spec, home: N1, desired: STOP, original: Some(WEB), origin });
+
+        let undelete = RecycleBinCommand::UndeleteVm { vm: WEB, name: "web".into(), home: N1, spare_macs: Vec::new() };
+        let proposal = Proposal { at: NOON, ..cluster.proposal(N1, undelete) };
+        cluster.apply(&proposal);
+        identities.extend(cluster.state.vms.values().map(Vm::backup_identity));
+    }
+    assert_eq!(identities.len(), 3);
+}
+
 /// A claimed rollback of `web` with its new volume, which still lacks data, and the entry that completes it.
 fn with_rollback() -> (ClusterStateFixture, VolumeId, BackupCommand) {
     let mut cluster = with_job();

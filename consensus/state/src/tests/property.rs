@@ -148,6 +148,14 @@ fn actions() -> impl Strategy<Value = Vec<RandomProposal>> {
     ]
 }
 
+/// Several runs in a row, without half of the kinds. The rest then meet often enough to reach rare states.
+fn long_actions() -> impl Strategy<Value = Vec<RandomProposal>> {
+    let is_used = prop::collection::vec(any::<bool>(), usize::from(ACTIONS_END));
+    (prop::collection::vec(actions(), 2..6), is_used).prop_map(|(runs, is_used)| {
+        runs.into_iter().flatten().filter(|action| is_used[usize::from(action.kind)]).collect()
+    })
+}
+
 /// The kinds of command seen, each with `true` if one was accepted and `false` if one was refused.
 type CommandCoverage = BTreeSet<(String, bool)>;
 
@@ -939,6 +947,16 @@ proptest! {
 
     #[test]
     fn every_step_is_allowed_and_every_state_is_sound(proposals in actions()) {
+        drive(&ApplySafetyChecks::default(), &proposals, &RefCell::default())?;
+    }
+}
+
+proptest! {
+    #![proptest_config(Config { cases: 1024, ..Config::default() })]
+
+    #[test]
+    #[ignore = "slow: deploy/test --all"]
+    fn long_runs_of_some_commands_break_no_invariant(proposals in long_actions()) {
         drive(&ApplySafetyChecks::default(), &proposals, &RefCell::default())?;
     }
 }
