@@ -32,7 +32,7 @@ mod xor;
 pub use dirty_scan::DirtyPageScanReport;
 pub use dirty_tracker::{DirtyTracker, DirtyTrackingError};
 pub use dirty_tracking_preflight::{DirtyTrackingUnsupported, preflight};
-pub use heap_release::{HEAP_RELEASE_INTERVAL, release_free_heap};
+pub use heap_release::{HEAP_RELEASE_INTERVAL, limit_free_heap, release_free_heap};
 pub use host_memory::HostMemory;
 pub use huge_pages::{HugePageCollapser, HugePageProgress, huge_pages_enabled};
 pub use kernel_version::KernelVersion;

@@ -358,3 +358,12 @@ pub(crate) fn trim_heap() {
     // SAFETY: it takes the allocator's own locks, and touches only memory that is free.
     unsafe { libc::malloc_trim(0) };
 }
+
+/// Fixes two thresholds that glibc's allocator otherwise raises as it goes: the free bytes at the end of an arena that
+/// it keeps, and the size from which an allocation gets a mapping of its own.
+pub(crate) fn set_heap_thresholds(kept_bytes: libc::c_int, mapped_from_bytes: libc::c_int) {
+    for (parameter, value) in [(libc::M_TRIM_THRESHOLD, kept_bytes), (libc::M_MMAP_THRESHOLD, mapped_from_bytes)] {
+        // SAFETY: it takes the allocator's own lock, and every value of these thresholds is valid for every arena.
+        unsafe { libc::mallopt(parameter, value) };
+    }
+}
