@@ -9,6 +9,7 @@ mod etcd;
 mod failures;
 mod played_host;
 mod played_rpcs;
+mod played_statuses;
 mod quiet_cluster;
 pub(crate) mod report;
 mod throughput;

@@ -11,8 +11,7 @@ use pollux_link::{
 };
 use pollux_raft::stand_in::{StandIn, StandInLog};
 use pollux_state::{
-    ClusterState,
-    id::{NodeId, PoolId, VmId, VolumeId},
+    id::{NodeId, VmId, VolumeId},
     whole_ms,
 };
 use pollux_wire::{
@@ -21,9 +20,9 @@ use pollux_wire::{
     rpc_method_numbers::{FORWARD, FORWARD_FOR},
 };
 use serde::{Deserialize, de::IgnoredAny};
-use serde_json::json;
+use serde_json::{json, to_vec};
 
-const GIB: u64 = 1 << 30;
+use super::played_statuses::{GIB, PoolStatus, Usage, VmStatus, VolumeStatus};
 
 /// The daemon's RPCs that the benchmark causes, by their names on the wire.
 #[derive(Deserialize)]
@@ -53,69 +52,35 @@ pub(super) fn now_ms() -> u64 {
 }
 
 impl PlayedService {
-    /// The response as JSON. It is written as text, because a tree of values for 95 hosts would take more of the shared
-    /// cores than the daemon that is measured.
-    fn respond(&self, request: Request) -> String {
+    /// The response as JSON.
+    fn respond(&self, request: Request) -> serde_json::Result<Vec<u8>> {
         let state = self.log.watch().borrow().state.clone();
         let vms = || state.vms_owned_by(self.node);
         match request {
-            Request::Doing(vm) => vm_status(vm),
-            Request::VmStatuses(vms) => array(vms.into_iter().map(vm_status)),
-            Request::Volume(volume) => volume_status(&state, volume),
-            Request::Volumes(volumes) => array(volumes.into_iter().map(|id| volume_status(&state, id))),
+            Request::Doing(vm) => to_vec(&VmStatus::of(vm)),
+            Request::VmStatuses(vms) => to_vec(&Vec::from_iter(vms.into_iter().map(VmStatus::of))),
+            Request::Volume(volume) => to_vec(&VolumeStatus::of(&state, volume)),
+            Request::Volumes(ids) => to_vec(&Vec::from_iter(ids.into_iter().map(|id| VolumeStatus::of(&state, id)))),
             Request::Pools => {
                 let pools = state.pools.values().filter(|pool| pool.is_on(self.node));
-                array(pools.map(|pool| pool_status(&state, pool.id)))
+                to_vec(&Vec::from_iter(pools.map(|pool| PoolStatus::of(&state, pool.id))))
             }
             Request::Compared => {
                 let result = json!({ "at": now_ms(), "by": "scrub", "whole": true, "left_out": 0, "differs": [] });
-                let result = result.to_string();
-                array(vms().flat_map(|vm| &vm.spec.disks).map(|disk| format!("[{},{result}]", disk.volume.0)))
+                to_vec(&Vec::from_iter(vms().flat_map(|vm| &vm.spec.disks).map(|disk| (disk.volume, &result))))
             }
-            Request::Troubles => json!({ "waits": {}, "unsaved": {}, "clock": now_ms() }).to_string(),
+            Request::Troubles => to_vec(&json!({ "waits": {}, "unsaved": {}, "clock": now_ms() })),
             Request::Usage => {
-                let usage =
-                    ResourceUsageSample { at: now_ms(), cpu_percent: 12.5, memory_bytes: GIB, ..Default::default() };
-                let usage = json!(usage).to_string();
-                let vms = Vec::from_iter(vms().map(|vm| format!(r#""{}":{usage}"#, vm.id.0))).join(",");
-                format!(r#"{{"host":{usage},"vms":{{{vms}}}}}"#)
+                let sample =
+                    &ResourceUsageSample { at: now_ms(), cpu_percent: 12.5, memory_bytes: GIB, ..Default::default() };
+                to_vec(&Usage { host: sample, vms: vms().map(|vm| (vm.id, sample)).collect() })
             }
-            Request::Port => json!({ "Err": "this host is played" }).to_string(),
-            Request::CanRun(IgnoredAny) => json!([]).to_string(),
-            Request::Suitability(IgnoredAny) => json!({ "unmet": [] }).to_string(),
-            Request::Reach(IgnoredAny) => json!({ "cut_off": {}, "held_back_ms": 0 }).to_string(),
+            Request::Port => to_vec(&json!({ "Err": "this host is played" })),
+            Request::CanRun(IgnoredAny) => to_vec(&json!([])),
+            Request::Suitability(IgnoredAny) => to_vec(&json!({ "unmet": [] })),
+            Request::Reach(IgnoredAny) => to_vec(&json!({ "cut_off": {}, "held_back_ms": 0 })),
         }
     }
-}
-
-fn array(elements: impl Iterator<Item = String>) -> String {
-    format!("[{}]", Vec::from_iter(elements).join(","))
-}
-
-fn pool_status(state: &ClusterState, pool: PoolId) -> String {
-    let replicas = state.volumes_in(pool).flat_map(|volume| &volume.replicas);
-    let replicas = replicas.filter(|(_, replica)| replica.pool == pool);
-    let replicas = array(replicas.map(|(id, _)| format!("[{},{}]", id.0, 10 * GIB)));
-    let [size, free, used] = [20_000, 15_000, 5_000].map(|gib| gib * GIB);
-    let space = format!(r#"{{"size":{size},"free":{free},"used":{used},"replicas":{replicas}}}"#);
-    format!(r#"{{"pool":{},"space":{{"Ok":{space}}}}}"#, pool.0)
-}
-
-fn vm_status(vm: VmId) -> String {
-    const REST: &str = concat!(
-        r#""runtime":"running","more_addresses":0,"output_held":false,"progress":null,"trouble":null,"#,
-        r#""unsaved":null,"cut_off":null,"agent_silent_since":null,"comparison":null,"cost":null"#
-    );
-    format!(r#"{{"addresses":["10.1.{}.{}"],{REST}}}"#, vm.0 / 256, vm.0 % 256)
-}
-
-fn volume_status(state: &ClusterState, id: VolumeId) -> String {
-    let Some(volume) = state.volumes.get(&id) else { return "null".to_owned() };
-    let replicas = array(volume.replicas.keys().map(|id| {
-        let in_sync = volume.in_sync.contains(id);
-        format!(r#"{{"id":{},"sound":{in_sync},"reached":{in_sync},"lacks":0,"copied":0,"why":null}}"#, id.0)
-    }));
-    format!(r#"{{"replicas":{replicas},"open":0,"trouble":null}}"#)
 }
 
 impl PeerRequestHandler for PlayedService {
@@ -143,7 +108,8 @@ impl PeerRequestHandler for PlayedService {
                 _ => return self.consensus.serve(&peer, method, &body),
             };
             let request = request.map_err(RpcErrorReply::malformed)?;
-            Ok(self.respond(request).into())
+            let response = self.respond(request).map_err(|error| RpcErrorReply::internal(error.to_string()))?;
+            Ok(response.into())
         })
     }
 
