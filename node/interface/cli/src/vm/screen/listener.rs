@@ -60,8 +60,7 @@ pub(super) async fn serve(
     port: Option<u16>,
     always_asks_password: bool,
 ) -> Result<(), DesktopVncViewerError> {
-    let private = tempfile::Builder::new().prefix("pollux-").permissions(PermissionsExt::from_mode(0o700)).tempdir()?;
-    let path = private.path().join("screen");
+    let private;
     let (endpoint, mut child) = match port {
         Some(port) => {
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?;
@@ -69,11 +68,18 @@ pub(super) async fn serve(
             note(&format!("the screen of VM {name} is at {at}; press Ctrl-C to stop"));
             (VncListener::Port(listener), None)
         }
-        None => (VncListener::Socket(bind(&path)?), start_viewer(&path)?),
+        None => {
+            let owner_only = PermissionsExt::from_mode(0o700);
+            private = tempfile::Builder::new().prefix("pollux-").permissions(owner_only).tempdir()?;
+            let path = private.path().join("screen");
+            let listener = bind(&path)?;
+            let viewer = start_viewer(&path)?;
+            if viewer.is_none() {
+                note(&tunnel_instructions(name, &path));
+            }
+            (VncListener::Socket(listener), viewer)
+        }
     };
-    if port.is_none() && child.is_none() {
-        note(&tunnel_instructions(name, &path));
-    }
     let password = (always_asks_password || child.is_none()).then(VncPassword::random);
     if let Some(password) = &password {
         note(&format!("viewers need the password {password}"));
