@@ -35,10 +35,10 @@ impl ClusterState {
     /// rehearsal.
     #[must_use]
     pub fn may_expose_vms(&self, before: &Self) -> bool {
-        let is_harmless_new_vm =
-            |id: VmId| !before.vms.contains_key(&id) && self.vms.get(&id).is_some_and(|vm| self.needs_nothing_yet(vm));
+        // A new VM is judged below, with its volumes.
+        let is_new = |vm: VmId| !before.vms.contains_key(&vm);
         let is_unused = |(_, versions): (_, [Option<&Volume>; 2])| {
-            versions.iter().flatten().all(|volume| volume.attached_vm.is_none_or(is_harmless_new_vm))
+            versions.iter().flatten().all(|volume| volume.attached_vm.is_none_or(is_new))
         };
         let has_same_hosts = self.nodes.is_unchanged_since(&before.nodes)
             && self.volumes.changed_since(&before.volumes).all(is_unused)
@@ -54,10 +54,10 @@ impl ClusterState {
 
     /// True for a stopped VM that binds no other, and that has the replicas and nodes for its protection.
     fn needs_nothing_yet(&self, vm: &Vm) -> bool {
-        let is_settled = self.volumes_of(&vm.spec).all(is_settled);
-        let can_be_protected = is_settled && self.check_protection(&vm.spec, vm.protection).is_ok();
+        let can_be_protected =
+            || self.volumes_of(&vm.spec).all(is_settled) && self.check_protection(&vm.spec, vm.protection).is_ok();
         let has_partners = !vm.placement.together_with.is_empty() || !vm.placement.apart_from.is_empty();
-        !uses_resources(vm) && !has_partners && (vm.protection == Protection::None || can_be_protected)
+        !uses_resources(vm) && !has_partners && (vm.protection == Protection::None || can_be_protected())
     }
 
     /// The VMs that are exposed for good in this state, and were not `before`, or less so. Each comes with its reason.

@@ -190,7 +190,7 @@ fn no_backup_expires_while_replicas_differ() {
     };
     assert_eq!(backups_after_run(), 1);
 
-    cluster.damage_replica(0);
+    cluster.damage_replica("data", 0);
     cluster.run("volume verify data").failed(10, &["data"]);
     assert_eq!(backups_after_run(), 2);
 

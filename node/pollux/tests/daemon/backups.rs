@@ -45,9 +45,8 @@ impl TestCluster {
     }
 
     /// Changes bytes in the only replica in `n1:fast`, behind the daemon's back.
-    pub(crate) fn damage_replica(&self, offset: u64) {
-        let mut files = fs::read_dir(self.dir().join("n1-fast")).unwrap().map(|file| file.unwrap().path().join("data"));
-        let file = fs::File::options().write(true).open(files.find(|path| path.exists()).unwrap()).unwrap();
+    pub(crate) fn damage_replica(&self, volume: &str, offset: u64) {
+        let file = fs::File::options().write(true).open(self.replica_file(volume)).unwrap();
         std::os::unix::fs::FileExt::write_all_at(&file, b"decay", offset).unwrap();
     }
 

@@ -34,6 +34,20 @@ fn create(name: &str, node: &str) -> String {
     format!("vm create {name} --kernel /boot/vmlinuz --memory 128M --node {node}")
 }
 
+/// `payroll` runs on n1, and only n2 could restart it.
+fn with_payroll() -> TestCluster {
+    let cluster = with_small_hosts();
+    cluster.run(&format!("{} --protect restart --tag hr --only-on n1 --only-on n2", create("payroll", "n1"))).success();
+    cluster
+}
+
+/// A VM on n2 leaves room for the restart of `payroll`, and no more.
+fn with_room_for_one_restart() -> TestCluster {
+    let cluster = with_payroll();
+    cluster.run(&create("filler", "n2")).success();
+    cluster
+}
+
 #[test]
 fn new_vm_is_protected_if_the_cluster_can_provide_that() {
     let cluster = with_web();
@@ -147,9 +161,7 @@ fn host_gets_no_more_than_its_memory_unless_a_ratio_allows_it() {
 
 #[test]
 fn limited_user_cannot_take_the_room_that_another_teams_vm_needs() {
-    let cluster = with_small_hosts();
-    cluster.run(&format!("{} --protect restart --tag hr --only-on n1 --only-on n2", create("payroll", "n1"))).success();
-    cluster.run(&create("filler", "n2")).success();
+    let cluster = with_room_for_one_restart();
     cluster.run(&format!("{} --tag shop --no-start", create("web", "n2"))).success();
     let ann = cluster.add_user("ann", "operator --tag shop --all-networks");
 
@@ -233,14 +245,6 @@ fn creations_on_different_nodes_do_not_count_twice_on_the_room_for_a_restart() {
     assert_eq!(cluster.json("vm list").as_array().unwrap().len(), 2);
 }
 
-/// `payroll` runs on n1, and only n2 could restart it. The VMs on n2 leave room for that, and no more.
-fn with_room_for_one_restart() -> TestCluster {
-    let cluster = with_small_hosts();
-    cluster.run(&format!("{} --protect restart --only-on n1 --only-on n2", create("payroll", "n1"))).success();
-    cluster.run(&create("filler", "n2")).success();
-    cluster
-}
-
 #[test]
 fn restore_does_not_start_in_the_room_for_a_restart() {
     let cluster = with_room_for_one_restart();
@@ -255,6 +259,20 @@ fn restore_does_not_start_in_the_room_for_a_restart() {
     assert_eq!(cluster.json("cluster status")["cannot_restart"], json!(["payroll"]));
 }
 
+#[test]
+fn rollback_into_one_pool_is_refused_if_the_vm_is_protected() {
+    let cluster = with_web();
+    cluster.add_vault("");
+    cluster.run("vm stop web").success();
+    cluster.run("backup create web").success();
+
+    let rollback = "backup rollback web --yes --pool n1:fast";
+    cluster.run(rollback).failed(2, &["only one node has"]);
+    // The protection in the backup does not count.
+    cluster.run("vm protect web none").success();
+    cluster.run(rollback).success();
+}
+
 /// A VM that starts on n2, with a disk of 64 MiB from `image`.
 fn import_request(image: &Value) -> ImportVm {
     let vm = json!({ "name": "web", "node": "n2", "memory_mib": 128, "start": true });
@@ -263,9 +281,8 @@ fn import_request(image: &Value) -> ImportVm {
 
 #[test]
 fn imported_vm_stays_stopped_if_its_room_is_taken_during_the_copy() {
-    let cluster = with_small_hosts();
+    let cluster = with_payroll();
     cluster.add_pools("fast");
-    cluster.run(&format!("{} --protect restart --only-on n1 --only-on n2", create("payroll", "n1"))).success();
     let client = cluster.client("n1");
     let request = import_request(&json!({ "path": "web.raw", "streamed_bytes": 64 << 20 }));
     let job = cluster.block_on(client.import_vm(&request)).unwrap().id;

@@ -67,7 +67,7 @@ fn replicas_of_a_dead_founder_are_rebuilt_in_another_rack() {
 fn drain_takes_replicas_along_unless_they_differ() {
     let cluster = with_pools(3);
     import(&cluster, "data", "--pool n1:fast --pool n2:fast");
-    cluster.damage_replica(1 << 20);
+    cluster.damage_replica("data", 1 << 20);
     cluster.run("volume verify data").failed(10, &["data"]);
     cluster.run("volume replica remove data n2:fast").failed(4, &["may be the right one", "--repair --from"]);
     cluster.run("volume create logs --size 1M --pool n2:fast").success();

@@ -36,7 +36,7 @@ impl HealthWorld {
             let vms = Vec::from_iter(self.state.vms.values().cloned());
             let vm = &vms[self.rng.index(vms.len())];
             let (proposer, command) = self.random_command(vm);
-            self.issue(proposer, command)?;
+            self.issue(proposer, [command])?;
         }
         self.settle();
         Ok(())
@@ -75,9 +75,13 @@ impl HealthWorld {
         let home = self.any_node();
         let desired =
             if self.rng.chance(150) { DesiredVmState::Stopped { force: false } } else { DesiredVmState::Running };
-        self.issue(home, Command::CreateVm { spec, home, desired })?;
-        let protect = Self::protect(self.state.last_vm_id, Protection::Restart);
-        self.issue(home, protect)
+        let create = Command::CreateVm { spec, home, desired };
+        let protect = Self::protect(VmId(self.state.last_vm_id.0 + 1), Protection::Restart);
+        if self.rng.chance(500) {
+            return self.issue(home, [create, protect]);
+        }
+        self.issue(home, [create])?;
+        self.issue(home, [protect])
     }
 
     fn random_command(&mut self, vm: &Vm) -> (NodeId, Command) {
@@ -129,17 +133,18 @@ impl HealthWorld {
         (vm.location(), command)
     }
 
-    /// Proposes a command as the daemon does for a user: unless it exposes a VM, or the user overrides that.
-    fn issue(&mut self, proposer: NodeId, command: Command) -> Result<(), String> {
+    /// Proposes the entries of one request as the daemon does: unless they expose a VM, or the user overrides that.
+    fn issue<const N: usize>(&mut self, proposer: NodeId, commands: [Command; N]) -> Result<(), String> {
         // Maintenance ends by itself. A stop only frees memory, although a waiting pair may then take more.
         let is_never_refused = matches!(
-            command,
+            commands[0],
             Command::DrainNode { .. }
                 | Command::SetHaOverrides { .. }
                 | Command::Vm(VmCommand::SetDesired { desired: DesiredVmState::Stopped { .. }, .. })
         );
         let before = self.state.clone();
-        if !self.append(proposer, command) || is_never_refused || self.rng.chance(OVERRIDE_PERMILLE) {
+        let is_accepted = commands.map(|command| self.append(proposer, command)).contains(&true);
+        if !is_accepted || is_never_refused || self.rng.chance(OVERRIDE_PERMILLE) {
             return Ok(());
         }
 

@@ -223,7 +223,7 @@ impl BackupService {
 
     /// Validates the bare VM, then adds its affinity rules and its protection. One that this cluster cannot give
     /// becomes a warning.
-    pub(super) async fn validate_restored_vm(
+    async fn validate_restored_vm(
         &self,
         state: &ClusterState,
         definition: &Definition,
@@ -242,13 +242,11 @@ impl BackupService {
         }
         let validate = |vm: &CreateVm| Box::pin(self.vms.validate_new_vm(&state, vm.clone()));
 
-        let mut accepted = CreateVm {
-            placement: SetVmAffinity::default(),
-            protection: Some(Protection::None),
+        let mut accepted = definition.bare_vm();
+        if is_test {
             // A test has the original's MAC addresses, which may be in use. The caller adds its NICs, disconnected.
-            nics: if is_test { Vec::new() } else { wanted.nics.clone() },
-            ..wanted.clone()
-        };
+            accepted.nics.clear();
+        }
         let mut new = validate(&accepted).await?;
 
         // Each is tried by itself, so that one that this cluster cannot give costs the VM no other.
@@ -378,6 +376,11 @@ fn volume_names(disks: &[DiskContents], old: &str, new: &str) -> Vec<String> {
 }
 
 impl Definition {
+    /// The VM without its affinity rules and its protection.
+    pub(super) fn bare_vm(&self) -> CreateVm {
+        CreateVm { placement: SetVmAffinity::default(), protection: Some(Protection::None), ..self.vm.clone() }
+    }
+
     /// Changes it as requested. Returns the name of the volume for each disk.
     pub(super) fn adapt(
         &mut self,

@@ -103,9 +103,9 @@ impl BackupService {
         task: Option<BackupTaskId>,
     ) -> Result<Command, ApiError> {
         // The machine in the backup is validated like a new VM, for which its name and its addresses must be free. The
-        // VM keeps its own protection and affinity rules, so warnings about those in the backup do not matter.
+        // VM keeps its own protection and affinity rules.
         let without_vm = self.cluster.dry_run(state, [&VmCommand::DeleteVm { vm: plan.vm }.into()])?;
-        let new = self.validate_restored_vm(&without_vm, &plan.definition, false, &mut Vec::new()).await?;
+        let new = Box::pin(self.vms.validate_new_vm(&without_vm, plan.definition.bare_vm())).await?;
 
         let mut volume_names = Vec::new();
         for (staged, name) in &plan.names {

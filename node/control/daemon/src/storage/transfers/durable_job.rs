@@ -49,8 +49,9 @@ struct JobRecord {
     number: u64,
     started: UnixMs,
     user: Option<UserView>,
-    /// What its request has said about exposing VMs.
-    allows_unprotected: Option<bool>,
+    /// Its request may leave a protected VM unable to survive the loss of a host.
+    #[serde(default)]
+    allows_unprotected: bool,
     request: TransferRequest,
 }
 
@@ -235,7 +236,7 @@ impl TransferService {
             number: 0,
             started: self.cluster.wall.now(),
             user: caller::current(),
-            allows_unprotected: protection_override::allows_unprotected(),
+            allows_unprotected: protection_override::allows_unprotected() == Some(true),
             request,
         };
         // Jobs of earlier daemons keep their numbers when they restart.
@@ -332,7 +333,7 @@ impl TransferService {
             }
             self.relaunch(id, &record.request, &reporter).await
         };
-        let restart = protection_override::run_with(record.allows_unprotected, contain_job(restart));
+        let restart = protection_override::run_with(Some(record.allows_unprotected), contain_job(restart));
         if let Err(error) = run_as(record.user.clone(), restart).await {
             self.finish_job(Some(id), &reporter, Err(error)).await;
         }
