@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-/// Interval at which the daemon calls [`release_free_heap`]. Buffers that are in constant use are faulted in again no
+/// Interval at which the daemon calls [`release_free_heap`]. The pages that it releases are faulted in again no
 /// more often than this.
 pub const HEAP_RELEASE_INTERVAL: Duration = Duration::from_secs(10);
 

@@ -27,21 +27,29 @@ fn deleted_vm_returns_with_its_data_beside_its_successor() {
 
 #[test]
 fn clock_that_is_a_day_ahead_of_the_others_purges_nothing() {
-    let cluster = TestCluster::led_by_n1(3);
+    let mut cluster = TestCluster::new(3);
     cluster.add_pools("fast");
     cluster.add_vault("");
     cluster.run("vm create web --kernel /boot/vmlinuz --node n1 --no-start").success();
     cluster.run("backup job create daily --vms web --every 1d").success();
     cluster.run("volume create data --size 1M --pool n1:fast").success();
     cluster.run("volume delete data --yes").success();
+    // A daemon that has seen the deletion would wait for a real day.
+    let nodes = ["n1", "n2", "n3"];
+    for node in nodes {
+        cluster.stop(node);
+        cluster.start(node);
+        cluster.wait_healthy();
+    }
 
     // The pass that begins the job's run would also purge the volume.
-    cluster.set_clock_ahead("n1", 25);
+    cluster.set_clock_ahead(cluster.json("cluster status")["leader"].as_str().unwrap(), 25);
     cluster.wait_json("backup list web", |backups| backups[0].is_object());
     assert_eq!(cluster.names("volume undelete"), ["data"]);
 
-    cluster.set_clock_ahead("n2", 25);
-    cluster.set_clock_ahead("n3", 25);
+    for node in nodes {
+        cluster.set_clock_ahead(node, 25);
+    }
     wait_until("the purge", || cluster.names("volume undelete"), Vec::is_empty);
 }
 

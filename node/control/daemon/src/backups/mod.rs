@@ -7,6 +7,7 @@
 
 mod api;
 mod backup_task;
+mod bin_expiry;
 mod definition;
 mod inventory;
 mod jobs;

@@ -2,18 +2,23 @@
 //!
 //! It is level-triggered, and the log accepts each run and each retry once, so a change of leader repeats nothing.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use pollux_backup::{Schedule, time_zone};
 use pollux_http::blocking;
 use pollux_state::{
-    BackupCommand, ClusterState, Command, RecycleBinCommand, UnixMs,
+    BackupCommand, ClusterState, Command, UnixMs,
     backup::{BackupJob, BackupRepository, BackupTask, BackupTaskTerm, BackupWork},
     feature_level::BACKUP_INVENTORY_SINCE,
-    limits::UNDELETE_MS,
 };
 
-use super::restore_test::{CleanupStep, cleanup_step};
+use super::{
+    bin_expiry::BinExpiry,
+    restore_test::{CleanupStep, cleanup_step},
+};
 use crate::{nodes::clock_skew, peers::rpc_client::PeerClient};
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -22,16 +27,16 @@ const RETRY_DELAYS_MS: [u64; 3] = [60_000, 5 * 60_000, 20 * 60_000];
 const MAINTENANCE_INTERVAL_MS: u64 = 86_400_000;
 /// The share of a repository that its daily verification reads.
 const VERIFY_PERCENT: u8 = 3;
-/// Deleted objects of each kind that one entry purges.
-const PURGED_MAX: usize = 256;
 
 /// While this node leads, it proposes the backup work that is due, and purges the recycle bin.
 /// Never returns.
 pub(crate) async fn lead(peers: &PeerClient) {
     let cluster = &peers.cluster;
+    let mut expiry = BinExpiry::new(&cluster.current_state().await.recycle_bin);
     loop {
         tokio::time::sleep(INTERVAL).await;
         let state = cluster.applied();
+        expiry.observe(&state.recycle_bin, Instant::now());
         let now = cluster.wall.now();
         let leader = *cluster.consensus.leader().borrow();
         let is_leader = leader == Some(cluster.identity.node());
@@ -40,7 +45,8 @@ pub(crate) async fn lead(peers: &PeerClient) {
             continue;
         }
 
-        for command in blocking(move || due_commands(&state, now)).await.unwrap_or_default() {
+        let due = blocking(move || due_commands(&state, now)).await.unwrap_or_default();
+        for command in due.into_iter().chain(expiry.purge(now).map(Command::from)) {
             if matches!(command, Command::RecycleBin(_)) && !clock_skew::dates_agree(peers).await {
                 continue;
             }
@@ -52,8 +58,7 @@ pub(crate) async fn lead(peers: &PeerClient) {
     }
 }
 
-/// The entries that are due at `now`: job runs, retries, repository maintenance, and the cleanup of restore tests and
-/// of the recycle bin.
+/// The entries that are due at `now`: job runs, retries, repository maintenance, and the cleanup of restore tests.
 fn due_commands(state: &ClusterState, now: UnixMs) -> Vec<Command> {
     let runs = state.backups.jobs.values().filter_map(|job| job_step(state, job, now));
     let failed = state.backups.tasks.find(BackupTaskTerm::Failed).filter(|task| needs_retry(state, task, now));
@@ -62,7 +67,6 @@ fn due_commands(state: &ClusterState, now: UnixMs) -> Vec<Command> {
 
     let mut commands: Vec<Command> = runs.chain(retries).chain(maintenance).map(Command::from).collect();
     commands.extend(test_cleanups(state));
-    commands.extend(purge(state, now));
     commands
 }
 
@@ -139,19 +143,4 @@ fn maintenance(state: &ClusterState, repository: &BackupRepository, now: UnixMs)
     let all = [BackupWork::Prune, BackupWork::Verify { percent: VERIFY_PERCENT }].into_iter();
     let due = all.filter(is_due);
     due.map(|work| BackupCommand::QueueBackupTask { repository: repository.id, vm: None, work }).collect()
-}
-
-/// The entry that finally deletes the VMs and volumes whose time in the recycle bin is over. It names a limited number,
-/// and later entries take the rest.
-fn purge(state: &ClusterState, now: UnixMs) -> Option<Command> {
-    let is_old = |at: UnixMs| now.saturating_sub(at) >= UNDELETE_MS;
-    let bin = &state.recycle_bin;
-    let vms: Vec<_> =
-        bin.vms.values().filter(|entry| is_old(entry.at)).map(|entry| entry.object.id).take(PURGED_MAX).collect();
-    let volumes: Vec<_> =
-        bin.volumes.values().filter(|entry| is_old(entry.at)).map(|entry| entry.object.id).take(PURGED_MAX).collect();
-    if vms.is_empty() && volumes.is_empty() {
-        return None;
-    }
-    Some(RecycleBinCommand::Purge { vms, volumes }.into())
 }
