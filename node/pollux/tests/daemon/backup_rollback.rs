@@ -52,6 +52,24 @@ fn rollback_keeps_the_vm_and_its_former_self_can_return() {
 }
 
 #[test]
+fn rollback_that_is_interrupted_leaves_no_volumes() {
+    let mut cluster = TestCluster::with_pool();
+    cluster.add_vault("");
+    let backed_up = cluster.vm_with_disk("web", "");
+    cluster.back_up("web");
+    cluster.replace_disk("web", backed_up.len());
+
+    cluster.run("backup rollback web --yes --no-wait").success();
+    cluster.wait_json("events", |events| events.to_string().contains("volume rollback-"));
+    cluster.stop("n1");
+    cluster.start("n1");
+
+    cluster.wait_json("backup tasks", |tasks| tasks.as_array().unwrap().iter().all(|task| !task["ended"].is_null()));
+    cluster.wait_json("volume list", |volumes| volumes.as_array().unwrap().len() == 1);
+    assert!(cluster.volume_content("web") == backed_up);
+}
+
+#[test]
 fn rollback_to_unreadable_data_leaves_the_vm_as_it_is() {
     let cluster = TestCluster::with_pool();
     let (vault, _) = cluster.add_vault("");

@@ -174,7 +174,7 @@ pub(super) async fn run(
     let plan = Box::pin(service.plan_rollback(repository, *backup, vm, pools, &prefix)).await?;
     let plan = RollbackPlan { generation: *generation, ..plan };
 
-    let mut journal = VmCreationJournal::new(&service.dir, service.cluster.ids.next_id(), &vm.spec.name);
+    let mut journal = VmCreationJournal::new(&service.dir, service.cluster.ids.next_id(), &vm.spec.name).staged();
     let swapped = async {
         service.create_restored_volumes(plan.creations.clone(), &plan.definition, &mut journal).await?;
         for (((staged, _), bytes), replicas) in plan.names.iter().zip(&plan.data_bytes).zip(&plan.replicas) {

@@ -2,7 +2,8 @@
 //! work.
 //!
 //! A volume is recorded before it is proposed, with the proposal's timestamp; name and timestamp identify it uniquely.
-//! It may have been used since, so the next daemon deletes only volumes that no VM can have written to.
+//! It may have been used since, so the next daemon deletes only volumes that no VM can have written to, and those that
+//! never got their real names.
 
 use std::{
     collections::BTreeMap,
@@ -34,6 +35,9 @@ struct UnfinishedVmCreation {
     vm: String,
     /// Its new volumes, each with the time in the proposal that creates it.
     volumes: BTreeMap<String, UnixMs>,
+    /// They have temporary names, and are of no use if the work is not finished.
+    #[serde(default)]
+    is_staged: bool,
 }
 
 /// The journal of one new VM, or of one import.
@@ -47,7 +51,13 @@ impl VmCreationJournal {
     /// Starts a journal. Nothing is written until a volume is [added](Self::add).
     pub(crate) fn new(dir: &StateDir, id: OpId, vm: &str) -> Self {
         let path = dir.creation_journals().join(id.to_string()).with_extension(EXTENSION);
-        Self { path, pending: UnfinishedVmCreation { vm: vm.to_owned(), volumes: BTreeMap::new() } }
+        Self { path, pending: UnfinishedVmCreation { vm: vm.to_owned(), volumes: BTreeMap::new(), is_staged: false } }
+    }
+
+    /// Marks the volumes as staged: the next daemon deletes them however often they were held.
+    pub(crate) fn staged(mut self) -> Self {
+        self.pending.is_staged = true;
+        self
     }
 
     /// Records a volume that is about to be proposed.
@@ -78,7 +88,7 @@ impl VmCreationJournal {
     }
 
     /// Deletes the unattached volumes that match `filter`. `false`: some remain.
-    async fn delete(&self, cluster: &ClusterHandle, filter: fn(&Volume) -> bool) -> bool {
+    async fn delete(&self, cluster: &ClusterHandle, filter: impl Fn(&Volume) -> bool) -> bool {
         let state = cluster.applied();
         // A volume that has become part of an image is a finished result, although no VM has it.
         let is_leftover = |volume: &&Volume| self.covers(volume) && volume.image.is_none() && filter(volume);
@@ -103,11 +113,11 @@ impl VmCreationJournal {
     fn covers(&self, volume: &Volume) -> bool {
         self.pending.volumes.get(&volume.name) == Some(&volume.created_at)
     }
-}
 
-/// True if no VM can have written to a volume that was made for a new VM.
-fn is_untouched(volume: &Volume) -> bool {
-    volume.import_incomplete || volume.generation <= IMPORTED
+    /// False for a volume that somebody may have used since the crash.
+    fn is_abandoned(&self, volume: &Volume) -> bool {
+        self.pending.is_staged || volume.import_incomplete || volume.generation <= IMPORTED
+    }
 }
 
 fn write(path: &Path, pending: &UnfinishedVmCreation) -> Result<(), StateDirError> {
@@ -146,15 +156,11 @@ pub(crate) fn load_leftovers(dir: &StateDir) -> Vec<VmCreationJournal> {
 pub(crate) async fn clean_up(cluster: &ClusterHandle, journals: Vec<VmCreationJournal>) {
     for journal in journals {
         let vm = &journal.pending.vm;
-        // Somebody may have used a volume since the crash, so only those that no VM can have written to are deleted.
-        if journal.delete(cluster, is_untouched).await {
-            tracing::info!(name = vm, "the previous daemon exited during an import; its unused volumes are deleted");
+        if journal.delete(cluster, |volume| journal.is_abandoned(volume)).await {
+            tracing::info!(name = vm, "the previous daemon exited while it created volumes; unused ones are deleted");
             journal.remove();
         } else {
-            tracing::warn!(
-                name = vm,
-                "volumes remain from an import that was never finished; retrying at the next start"
-            );
+            tracing::warn!(name = vm, "volumes remain from work that was never finished; retrying at the next start");
         }
     }
 }
@@ -190,16 +196,19 @@ mod tests {
     }
 
     #[test]
-    fn used_volume_is_never_a_leftover() {
+    fn used_volume_is_a_leftover_only_if_it_was_staged() {
+        let temporary = tempfile::tempdir().unwrap();
+        let journal = VmCreationJournal::new(&StateDir::open(temporary.path()), OpId([7; 16]), "web");
         let at = |generation, import_incomplete| Volume {
             generation: Generation(generation),
             import_incomplete,
             ..volume(&[1], &[1])
         };
-        assert!(is_untouched(&at(0, false)), "created");
-        assert!(is_untouched(&at(1, true)), "half an import");
-        assert!(is_untouched(&at(2, false)), "imported");
+        assert!(journal.is_abandoned(&at(0, false)), "created");
+        assert!(journal.is_abandoned(&at(1, true)), "half an import");
+        assert!(journal.is_abandoned(&at(2, false)), "imported");
         // The VM was created after all, ran, and was deleted without its volumes.
-        assert!(!is_untouched(&at(3, false)));
+        assert!(!journal.is_abandoned(&at(3, false)));
+        assert!(journal.staged().is_abandoned(&at(3, false)));
     }
 }
