@@ -24,7 +24,7 @@ use alloc::{
 
 use strum::IntoStaticStr;
 
-use self::memory_budget::{base_share_mib, reserving_nodes};
+use self::memory_budget::base_share_mib;
 use crate::{
     ClusterState,
     feature_level::MEMORY_BUDGETS_SINCE,
@@ -190,7 +190,7 @@ impl<'a> VmScheduler<'a> {
             }
             // During an upgrade to this level, the hosts must take the VMs that they took before it.
             if state.level >= MEMORY_BUDGETS_SINCE {
-                for node in reserving_nodes(vm, destination.get(&vm.id).copied()) {
+                for node in state.reserving_nodes(vm, destination.get(&vm.id).copied()) {
                     allocated.entry(node).or_default().pairs_mib += pair_share_mib(&vm.spec);
                 }
             }

@@ -3,16 +3,18 @@
 use alloc::format;
 
 use super::{CheckResult, ClusterStateTransition, require};
-use crate::command::{Command, VmCommand};
+use crate::{
+    command::{Command, VmCommand},
+    feature_level::MEMORY_ADMISSION_SINCE,
+};
 
 /// Checks the budgets that users have set. A default one also shrinks as guests arrive, which pairs cannot prevent.
 pub(super) fn check_memory_budgets(
     ClusterStateTransition { before, after, proposal }: ClusterStateTransition<'_>,
 ) -> CheckResult {
-    // A guest that returns from a failed takeover counts with its share until it runs, but uses none of it.
-    if matches!(proposal.command, Command::Vm(VmCommand::ResumeKeptGuest { vm, .. })
-        if after.vms.get(&vm).is_some_and(|vm| vm.takeover.is_some()))
-    {
+    // At older levels, a guest that returns from a failed takeover counts with a share that it does not use.
+    let is_resumed = matches!(proposal.command, Command::Vm(VmCommand::ResumeKeptGuest { .. }));
+    if is_resumed && before.level < MEMORY_ADMISSION_SINCE {
         return Ok(());
     }
     for node in after.nodes.values().filter(|node| node.memory_budget_mib.is_some()) {

@@ -86,14 +86,17 @@ pub fn pair_share_mib(spec: &VmSpec) -> u64 {
     pages + devices + PAIR_STREAMS_MIB
 }
 
-/// The nodes on which `vm` has reserved a pair's share. `destination` is the target of its migration.
-pub(super) fn reserving_nodes(vm: &Vm, destination: Option<NodeId>) -> impl Iterator<Item = NodeId> {
-    // A takeover has ended the pair, but the new owner needs the undo data until the guest runs.
-    let is_taking_over = move |node: NodeId| vm.takeover.is_some() && node == vm.location();
-    occupied_nodes(vm, destination).filter(move |node| vm.pair.is_some() || is_taking_over(*node))
-}
-
 impl ClusterState {
+    /// The nodes on which `vm` has reserved a pair's share. `destination` is the target of its migration.
+    pub(super) fn reserving_nodes(&self, vm: &Vm, destination: Option<NodeId>) -> impl Iterator<Item = NodeId> {
+        // A takeover has ended the pair, but the new owner needs the undo data until the guest runs. The previous owner
+        // has none, if the guest returns to it.
+        let has_returned = vm.takeover.is_some_and(|takeover| takeover.previous_owner.node == vm.location());
+        let needs_undo_data = vm.takeover.is_some() && (!has_returned || self.level < MEMORY_ADMISSION_SINCE);
+        let has_share = move |node: &NodeId| vm.pair.is_some() || needs_undo_data && *node == vm.location();
+        occupied_nodes(vm, destination).filter(has_share)
+    }
+
     /// The memory budget of `node`, and how much of it is reserved.
     #[must_use]
     pub fn memory_budget(&self, node: &Node) -> MemoryBudget {
@@ -158,7 +161,7 @@ impl ClusterState {
     /// Checks that the shares of the pair of `vm` can grow to those for `spec`, which has another device.
     pub(crate) fn check_pair_growth(&self, vm: &Vm, spec: &VmSpec) -> Result<(), Refusal> {
         let pairs_mib = pair_share_mib(spec).saturating_sub(pair_share_mib(&vm.spec));
-        for node in reserving_nodes(vm, self.destination_of(vm)) {
+        for node in self.reserving_nodes(vm, self.destination_of(vm)) {
             self.check_fits(vm, node, VmMemory { pairs_mib, ..VmMemory::default() })?;
         }
         Ok(())
@@ -221,7 +224,7 @@ impl ClusterState {
 
     /// The memory that a role in a pair of `vm` takes on `node`, beyond what the VM has there.
     fn missing_memory(&self, vm: &Vm, node: NodeId) -> VmMemory {
-        let present = memory_of(vm, self.destination_of(vm), node);
+        let present = self.memory_of(vm, self.destination_of(vm), node);
         VmMemory {
             guests_mib: needed_mib(&vm.spec) - present.guests_mib,
             pending_mib: 0,
@@ -240,12 +243,22 @@ impl ClusterState {
         let mut sum = VmMemory::default();
         for vm in vms {
             let destination = active_destination(vm).or(queued.get(&vm.id).copied());
-            let memory = memory_of(vm, destination, node);
+            let memory = self.memory_of(vm, destination, node);
             sum.guests_mib += memory.guests_mib;
             sum.pending_mib += memory.pending_mib;
             sum.pairs_mib += memory.pairs_mib;
         }
         sum
+    }
+
+    fn memory_of(&self, vm: &Vm, destination: Option<NodeId>, node: NodeId) -> VmMemory {
+        let has_guest = occupied_nodes(vm, destination).any(|other| other == node);
+        let has_share = self.reserving_nodes(vm, destination).any(|other| other == node);
+        VmMemory {
+            guests_mib: if has_guest { needed_mib(&vm.spec) } else { 0 },
+            pending_mib: if has_guest { largest_spec(vm).memory_mib - vm.spec.memory_mib } else { 0 },
+            pairs_mib: if has_share { pair_share_mib(&vm.spec) } else { 0 },
+        }
     }
 
     /// The target of the active or queued migration of `vm`.
@@ -262,14 +275,4 @@ impl ClusterState {
 fn active_destination(vm: &Vm) -> Option<NodeId> {
     // Unlike `phase`, `display_phase` also shows a migration in lockstep.
     vm.display_phase().migration().map(|(_, _, to)| to.node)
-}
-
-fn memory_of(vm: &Vm, destination: Option<NodeId>, node: NodeId) -> VmMemory {
-    let has_guest = occupied_nodes(vm, destination).any(|other| other == node);
-    let has_share = reserving_nodes(vm, destination).any(|other| other == node);
-    VmMemory {
-        guests_mib: if has_guest { needed_mib(&vm.spec) } else { 0 },
-        pending_mib: if has_guest { largest_spec(vm).memory_mib - vm.spec.memory_mib } else { 0 },
-        pairs_mib: if has_share { pair_share_mib(&vm.spec) } else { 0 },
-    }
 }

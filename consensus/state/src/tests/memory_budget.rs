@@ -103,6 +103,18 @@ fn takeover_and_swap_need_no_budget() {
 }
 
 #[test]
+fn guest_that_returns_from_a_failed_takeover_needs_no_budget() {
+    let (mut cluster, op) = protected();
+    set_budget(&mut cluster, N1, BASE);
+    cluster.accept(N2, take_over(op, 2, SECOND_RUN));
+    cluster.accept(N2, start_upgraded(N2, SECOND_RUN));
+    cluster.accept(N2, give_back(op, 3));
+
+    cluster.accept(N1, VmCommand::ResumeKeptGuest { vm: WEB, expect: Generation(3), incarnation: SECOND_RUN });
+    assert_eq!(reserved(&cluster), [0, 0, 0]);
+}
+
+#[test]
 fn queued_migration_of_a_pair_reserves_on_its_target() {
     let (mut cluster, _) = protected();
     set_budget(&mut cluster, N3, BASE);
