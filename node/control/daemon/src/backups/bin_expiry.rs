@@ -11,53 +11,66 @@ use std::{
 
 use pollux_state::{
     RecycleBinCommand, UnixMs,
+    collections::Table,
     id::{VmId, VolumeId},
     limits::UNDELETE_MS,
     recycle_bin::{Deleted, RecycleBin},
+    vm::Vm,
+    volume::Volume,
 };
 
 /// Deleted objects of each kind that one entry purges.
 const PURGED_MAX: usize = 256;
 
 pub(super) struct BinExpiry {
-    bin: RecycleBin,
-    /// The objects that this daemon saw deleted too recently for a purge.
-    recent_vms: BTreeMap<VmId, Instant>,
-    recent_volumes: BTreeMap<VolumeId, Instant>,
+    vms: Deletions<VmId, Vm>,
+    volumes: Deletions<VolumeId, Volume>,
 }
 
 impl BinExpiry {
     pub(super) fn new(bin: &RecycleBin) -> Self {
-        Self { bin: bin.clone(), recent_vms: BTreeMap::new(), recent_volumes: BTreeMap::new() }
+        Self { vms: Deletions::new(&bin.vms), volumes: Deletions::new(&bin.volumes) }
     }
 
     pub(super) fn observe(&mut self, bin: &RecycleBin, now: Instant) {
-        let vms = bin.vms.changed_since(&self.bin.vms);
-        self.recent_vms.extend(vms.filter_map(|(_, versions)| Some((newly_deleted(versions)?.id, now))));
-        let volumes = bin.volumes.changed_since(&self.bin.volumes);
-        self.recent_volumes.extend(volumes.filter_map(|(_, versions)| Some((newly_deleted(versions)?.id, now))));
-        self.bin = bin.clone();
-
-        let is_recent = |seen: Instant| now - seen < Duration::from_millis(UNDELETE_MS);
-        self.recent_vms.retain(|id, seen| bin.vms.contains_key(id) && is_recent(*seen));
-        self.recent_volumes.retain(|id, seen| bin.volumes.contains_key(id) && is_recent(*seen));
+        self.vms.observe(&bin.vms, now);
+        self.volumes.observe(&bin.volumes, now);
     }
 
     /// The entry that finally deletes the objects whose time is over. It names a limited number, and later entries take
     /// the rest.
     pub(super) fn purge(&self, now: UnixMs) -> Option<RecycleBinCommand> {
-        let is_old = |at: UnixMs| now.saturating_sub(at) >= UNDELETE_MS;
-        let vms = self.bin.vms.values().filter(|vm| is_old(vm.at)).map(|vm| vm.object.id);
-        let vms = Vec::from_iter(vms.filter(|id| !self.recent_vms.contains_key(id)).take(PURGED_MAX));
-        let volumes = self.bin.volumes.values().filter(|volume| is_old(volume.at)).map(|volume| volume.object.id);
-        let volumes = Vec::from_iter(volumes.filter(|id| !self.recent_volumes.contains_key(id)).take(PURGED_MAX));
+        let (vms, volumes) = (self.vms.expired(now), self.volumes.expired(now));
         (!vms.is_empty() || !volumes.is_empty()).then_some(RecycleBinCommand::Purge { vms, volumes })
     }
 }
 
-/// The object, if it was deleted between these two versions of its entry.
-fn newly_deleted<T>([before, after]: [Option<&Deleted<T>>; 2]) -> Option<&T> {
-    after.filter(|after| before.is_none_or(|before| before.at != after.at)).map(|after| &after.object)
+/// The deleted objects of one kind.
+struct Deletions<Id, T> {
+    all: Table<Id, Deleted<T>>,
+    /// Those that this daemon saw deleted too recently for a purge.
+    recent: BTreeMap<Id, Instant>,
+}
+
+impl<Id: Ord + Copy, T: Clone> Deletions<Id, T> {
+    fn new(all: &Table<Id, Deleted<T>>) -> Self {
+        Self { all: all.clone(), recent: BTreeMap::new() }
+    }
+
+    fn observe(&mut self, all: &Table<Id, Deleted<T>>, now: Instant) {
+        for (id, [before, after]) in all.changed_since(&self.all) {
+            if after.is_some_and(|after| before.is_none_or(|before| before.at != after.at)) {
+                self.recent.insert(id, now);
+            }
+        }
+        self.all = all.clone();
+        self.recent.retain(|id, seen| all.contains_key(id) && now - *seen < Duration::from_millis(UNDELETE_MS));
+    }
+
+    fn expired(&self, now: UnixMs) -> Vec<Id> {
+        let old = self.all.iter().filter(|(_, deleted)| now.saturating_sub(deleted.at) >= UNDELETE_MS);
+        old.map(|(id, _)| *id).filter(|id| !self.recent.contains_key(id)).take(PURGED_MAX).collect()
+    }
 }
 
 #[cfg(test)]

@@ -4,9 +4,11 @@
 
 use std::{
     collections::BTreeSet,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use pollux_backup::{Schedule, time_zone};
 use pollux_http::blocking;
 use pollux_state::{
@@ -32,21 +34,28 @@ const VERIFY_PERCENT: u8 = 3;
 /// Never returns.
 pub(crate) async fn lead(peers: &PeerClient) {
     let cluster = &peers.cluster;
-    let mut expiry = BinExpiry::new(&cluster.current_state().await.recycle_bin);
+    let expiry = Arc::new(Mutex::new(BinExpiry::new(&cluster.current_state().await.recycle_bin)));
     loop {
         tokio::time::sleep(INTERVAL).await;
         let state = cluster.applied();
-        expiry.observe(&state.recycle_bin, Instant::now());
         let now = cluster.wall.now();
         let leader = *cluster.consensus.leader().borrow();
         let is_leader = leader == Some(cluster.identity.node());
-        let has_work = !state.backups.is_unused() || !state.recycle_bin.is_empty();
-        if !is_leader || !has_work {
+        if state.backups.is_unused() && state.recycle_bin.is_empty() {
             continue;
         }
 
-        let due = blocking(move || due_commands(&state, now)).await.unwrap_or_default();
-        for command in due.into_iter().chain(expiry.purge(now).map(Command::from)) {
+        let expiry = expiry.clone();
+        let due = blocking(move || {
+            // Followers watch the deletions too, since they may lead when the time of one is over.
+            let mut expiry = expiry.lock();
+            expiry.observe(&state.recycle_bin, Instant::now());
+            if !is_leader {
+                return Vec::new();
+            }
+            due_commands(&state, now).into_iter().chain(expiry.purge(now).map(Command::from)).collect()
+        });
+        for command in due.await.unwrap_or_default() {
             if matches!(command, Command::RecycleBin(_)) && !clock_skew::dates_agree(peers).await {
                 continue;
             }
