@@ -2,8 +2,7 @@
 //! work.
 //!
 //! A volume is recorded before it is proposed, with the proposal's timestamp; name and timestamp identify it uniquely.
-//! It may have been used since, so the next daemon deletes only volumes that no VM can have written to, and those that
-//! never got their real names.
+//! It may have been used since, so the next daemon deletes for good only volumes that no VM can have written to.
 
 use std::{
     collections::BTreeMap,
@@ -21,7 +20,7 @@ use pollux_state_dir::dir::{self, StateDir, StateDirError};
 use serde::{Deserialize, Serialize};
 
 use super::blocking;
-use crate::{cluster_handle::ClusterHandle, storage::discard_volumes};
+use crate::{cluster_handle::ClusterHandle, deletion::Deletion, storage::delete_volumes};
 
 /// File extension of journals.
 const EXTENSION: &str = "json";
@@ -54,7 +53,7 @@ impl VmCreationJournal {
         Self { path, pending: UnfinishedVmCreation { vm: vm.to_owned(), volumes: BTreeMap::new(), is_staged: false } }
     }
 
-    /// Marks the volumes as staged: the next daemon deletes them however often they were held.
+    /// Marks the volumes as staged: the next daemon moves them to the recycle bin, if they may have been used.
     pub(crate) fn staged(mut self) -> Self {
         self.pending.is_staged = true;
         self
@@ -77,7 +76,7 @@ impl VmCreationJournal {
             None => true,
             // After an unknown outcome a volume may still appear, so the next daemon checks again.
             Some(error) => {
-                let all_deleted = self.delete(cluster, |_| true).await;
+                let all_deleted = self.delete(cluster, |_| Some(Deletion::Permanent)).await;
                 all_deleted && error.kind != ErrorKind::Unknown
             }
         };
@@ -87,13 +86,18 @@ impl VmCreationJournal {
         result
     }
 
-    /// Deletes the unattached volumes that match `filter`. `false`: some remain.
-    async fn delete(&self, cluster: &ClusterHandle, filter: impl Fn(&Volume) -> bool) -> bool {
+    /// Deletes the unattached volumes for which `how` returns a deletion. `false`: some of these remain.
+    async fn delete(&self, cluster: &ClusterHandle, how: impl Fn(&Volume) -> Option<Deletion>) -> bool {
         let state = cluster.applied();
         // A volume that has become part of an image is a finished result, although no VM has it.
-        let is_leftover = |volume: &&Volume| self.covers(volume) && volume.image.is_none() && filter(volume);
-        let leftovers: Vec<VolumeId> = state.volumes.values().filter(is_leftover).map(|volume| volume.id).collect();
-        discard_volumes(cluster, &leftovers).await.is_empty()
+        let is_leftover = |volume: &&Volume| self.covers(volume) && volume.image.is_none();
+        let leftovers = state.volumes.values().filter(is_leftover);
+        let deletions = Vec::from_iter(leftovers.filter_map(|volume| Some((volume.id, how(volume)?))));
+        let mut all_deleted = true;
+        for (volume, deletion) in deletions {
+            all_deleted &= delete_volumes(cluster, &[volume], deletion).await.is_empty();
+        }
+        all_deleted
     }
 
     /// Deletes the journal once nothing is left to do.
@@ -114,9 +118,12 @@ impl VmCreationJournal {
         self.pending.volumes.get(&volume.name) == Some(&volume.created_at)
     }
 
-    /// False for a volume that somebody may have used since the crash.
-    fn is_abandoned(&self, volume: &Volume) -> bool {
-        self.pending.is_staged || volume.import_incomplete || volume.generation <= IMPORTED
+    /// How the next daemon deletes a volume, which somebody may have used since the crash. `None`: it stays.
+    fn deletion_after_crash(&self, volume: &Volume) -> Option<Deletion> {
+        if volume.import_incomplete || volume.generation <= IMPORTED {
+            return Some(Deletion::Permanent);
+        }
+        self.pending.is_staged.then_some(Deletion::Recycled)
     }
 }
 
@@ -156,7 +163,7 @@ pub(crate) fn load_leftovers(dir: &StateDir) -> Vec<VmCreationJournal> {
 pub(crate) async fn clean_up(cluster: &ClusterHandle, journals: Vec<VmCreationJournal>) {
     for journal in journals {
         let vm = &journal.pending.vm;
-        if journal.delete(cluster, |volume| journal.is_abandoned(volume)).await {
+        if journal.delete(cluster, |volume| journal.deletion_after_crash(volume)).await {
             tracing::info!(name = vm, "the previous daemon exited while it created volumes; unused ones are deleted");
             journal.remove();
         } else {
@@ -196,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn used_volume_is_a_leftover_only_if_it_was_staged() {
+    fn used_volume_is_never_deleted_for_good() {
         let temporary = tempfile::tempdir().unwrap();
         let journal = VmCreationJournal::new(&StateDir::open(temporary.path()), OpId([7; 16]), "web");
         let at = |generation, import_incomplete| Volume {
@@ -204,11 +211,11 @@ mod tests {
             import_incomplete,
             ..volume(&[1], &[1])
         };
-        assert!(journal.is_abandoned(&at(0, false)), "created");
-        assert!(journal.is_abandoned(&at(1, true)), "half an import");
-        assert!(journal.is_abandoned(&at(2, false)), "imported");
+        assert_eq!(journal.deletion_after_crash(&at(0, false)), Some(Deletion::Permanent), "created");
+        assert_eq!(journal.deletion_after_crash(&at(1, true)), Some(Deletion::Permanent), "half an import");
+        assert_eq!(journal.deletion_after_crash(&at(2, false)), Some(Deletion::Permanent), "imported");
         // The VM was created after all, ran, and was deleted without its volumes.
-        assert!(!journal.is_abandoned(&at(3, false)));
-        assert!(journal.staged().is_abandoned(&at(3, false)));
+        assert_eq!(journal.deletion_after_crash(&at(3, false)), None);
+        assert_eq!(journal.staged().deletion_after_crash(&at(3, false)), Some(Deletion::Recycled));
     }
 }
