@@ -130,7 +130,7 @@ impl ClusterStateTransition<'_> {
                     replica.gateway = gateway;
                 }
             }
-            return require(*new == expected, "an undeleted volume is as it was, but for its name", what);
+            return require(*new == expected, "an undeleted volume is as it was, but for its name and gateways", what);
         }
 
         require(id > self.before.last_volume_id, "the id of a volume is never used again", || id.to_string())?;
@@ -195,11 +195,11 @@ impl ClusterStateTransition<'_> {
 
     /// The writer changes only with a new generation, and the generation rises only for that reason.
     fn check_generation(&self, old: &Volume, new: &Volume) -> CheckResult {
-        // `attached_vm` is its VM. `hold` is a node that works on it while no VM runs with it, such as for an import.
-        // Replicas reject older generations, so the new one fences the previous writer (safety rule 4).
         // A hold that is taken again within one millisecond looks the same.
         let is_held_anew =
             matches!(self.volume_command(), Some(&VolumeCommand::HoldVolume { volume, .. }) if volume == old.id);
+        // `attached_vm` is its VM. `hold` is a node that works on it while no VM runs with it, such as for an import.
+        // Replicas reject older generations, so the new one fences the previous writer (safety rule 4).
         let has_changed = old.attached_vm != new.attached_vm
             || is_held_anew
             || old.hold != new.hold

@@ -44,7 +44,7 @@ impl TestCluster {
         (vault, sheet)
     }
 
-    /// Changes bytes in the only replica in `n1:fast`, behind the daemon's back.
+    /// Changes bytes in a volume's first replica, in `n1:fast`, behind the daemon's back.
     pub(crate) fn damage_replica(&self, volume: &str, offset: u64) {
         let file = fs::File::options().write(true).open(self.replica_file(volume)).unwrap();
         std::os::unix::fs::FileExt::write_all_at(&file, b"decay", offset).unwrap();
@@ -66,7 +66,7 @@ impl TestCluster {
             .collect()
     }
 
-    /// The file of the only replica of a volume, in the pool `n1:fast`.
+    /// The file of a volume's first replica, which must be in the pool `n1:fast`.
     pub(crate) fn replica_file(&self, name: &str) -> PathBuf {
         let volume = self.json(&format!("volume show {name}"));
         self.dir().join(format!("n1-fast/volume-{}-replica-{}/data", volume["id"], volume["replicas"][0]["id"]))

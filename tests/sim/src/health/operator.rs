@@ -36,7 +36,7 @@ impl HealthWorld {
             let vms = Vec::from_iter(self.state.vms.values().cloned());
             let vm = &vms[self.rng.index(vms.len())];
             let (proposer, command) = self.random_command(vm);
-            self.issue(proposer, [command])?;
+            self.issue(proposer, &[command])?;
         }
         self.settle();
         Ok(())
@@ -78,10 +78,10 @@ impl HealthWorld {
         let create = Command::CreateVm { spec, home, desired };
         let protect = Self::protect(VmId(self.state.last_vm_id.0 + 1), Protection::Restart);
         if self.rng.chance(500) {
-            return self.issue(home, [create, protect]);
+            return self.issue(home, &[create, protect]);
         }
-        self.issue(home, [create])?;
-        self.issue(home, [protect])
+        self.issue(home, &[create])?;
+        self.issue(home, &[protect])
     }
 
     fn random_command(&mut self, vm: &Vm) -> (NodeId, Command) {
@@ -134,17 +134,13 @@ impl HealthWorld {
     }
 
     /// Proposes the entries of one request as the daemon does: unless they expose a VM, or the user overrides that.
-    fn issue<const N: usize>(&mut self, proposer: NodeId, commands: [Command; N]) -> Result<(), String> {
-        // Maintenance ends by itself. A stop only frees memory, although a waiting pair may then take more.
-        let is_never_refused = matches!(
-            commands[0],
-            Command::DrainNode { .. }
-                | Command::SetHaOverrides { .. }
-                | Command::Vm(VmCommand::SetDesired { desired: DesiredVmState::Stopped { .. }, .. })
-        );
+    fn issue(&mut self, proposer: NodeId, commands: &[Command]) -> Result<(), String> {
         let before = self.state.clone();
-        let is_accepted = commands.map(|command| self.append(proposer, command)).contains(&true);
-        if !is_accepted || is_never_refused || self.rng.chance(OVERRIDE_PERMILLE) {
+        let mut is_accepted = false;
+        for command in commands {
+            is_accepted |= self.append(proposer, command.clone());
+        }
+        if !is_accepted || commands.iter().all(is_never_refused) || self.rng.chance(OVERRIDE_PERMILLE) {
             return Ok(());
         }
 
@@ -192,4 +188,14 @@ impl HealthWorld {
     fn any_pool(&mut self) -> PoolId {
         PoolId(self.rng.between(1, self.state.last_pool_id.0))
     }
+}
+
+/// Maintenance ends by itself. A stop only frees memory, although a waiting pair may then take more.
+fn is_never_refused(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::DrainNode { .. }
+            | Command::SetHaOverrides { .. }
+            | Command::Vm(VmCommand::SetDesired { desired: DesiredVmState::Stopped { .. }, .. })
+    )
 }
