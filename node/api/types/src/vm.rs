@@ -226,7 +226,8 @@ pub struct VmView {
     /// Protection against the loss of its host.
     #[serde(default)]
     pub protection: Protection,
-    /// True if it runs, and would not survive the loss of its host now.
+    /// True if it runs without the secondary, the lease or the replicas that its protection needs. The cluster's
+    /// `cannot_restart` also has the VMs for which other hosts lack something.
     #[serde(default)]
     pub at_risk: bool,
     /// Time spent at risk. Absent if there was none.

@@ -104,8 +104,9 @@ async fn fetch_overview(context: &CliContext) -> Result<TopRefreshData, ApiError
     let client = &context.client.clone().stale();
     // An older daemon has none.
     let usage = async { Ok(client.usage().await.unwrap_or_default()) };
-    let (cluster, vms, volumes, operations, usage) =
+    let (cluster, mut vms, volumes, operations, usage) =
         tokio::try_join!(client.cluster(), client.vms(), client.volumes(), client.operations(), usage)?;
+    cluster.mark_exposed(&mut vms);
     Ok(TopRefreshData { cluster, vms, volumes, operations, usage })
 }
 
@@ -244,6 +245,9 @@ fn lockstep(vm: &VmView) -> String {
     };
     if !secondary.protects {
         return format!("copying to {}", secondary.node);
+    }
+    if vm.at_risk {
+        return format!("{}, at risk", secondary.node);
     }
     match secondary.cost {
         Some(cost) => {

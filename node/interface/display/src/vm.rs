@@ -105,7 +105,7 @@ pub fn protection(vm: &VmView, now: u64) -> String {
     }
     match &vm.secondary {
         Some(SecondaryView { node, protects: true, .. }) if vm.at_risk => {
-            format!("lockstep: NOT NOW, it has lost contact with {node}")
+            format!("lockstep: NOT NOW, although {node} is its secondary; see `pollux vm why {}`", vm.name)
         }
         Some(SecondaryView { node, protects: true, since, successor, .. }) => {
             let next = successor.as_ref().map(|next| format!("; {next} is getting a copy, to replace it"));

@@ -78,8 +78,7 @@ impl ClusterOverview {
             }
             Protection::Restart => true,
         };
-        let is_exposed = vm.at_risk || self.cluster.cannot_restart.contains(&vm.name);
-        has_target && !is_exposed && vm.node.as_ref().is_some_and(is_up)
+        has_target && !vm.at_risk && vm.node.as_ref().is_some_and(is_up)
     }
 
     /// True if the leader has reported which nodes are up.

@@ -36,6 +36,12 @@ fn status_notices_what_a_restart_would_lack() {
     cluster.wait_json("vm why web", |why| {
         problem(&why["troubles"], "no_restart_target").is_some_and(|found| found["what"].to_string().contains("br0"))
     });
+    assert_eq!(cluster.json("vm why web")["vm"]["at_risk"], true);
+    for command in ["vm list", "vm show web"] {
+        let text = cluster.run(command).success().out;
+        assert!(text.contains("NOT NOW"), "{command}: {text}");
+    }
+    assert!(cluster.run("top --once").success().out.contains("its restart is at risk"));
     // Only the leader asks the hosts, and only the first daemon of a process exports metrics.
     cluster.elect("n1");
     let metrics = || cluster.scrape("GET /metrics");

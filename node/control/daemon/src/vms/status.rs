@@ -54,7 +54,8 @@ impl VmService {
             troubles.extend(output.and_then(|log| explain_placement::boot_failure(&vm.spec.name, &log.bytes)));
         }
 
-        let view = self.vm_view(&state, vm).await;
+        let mut view = self.vm_view(&state, vm).await;
+        view.at_risk |= rehearsal.exposed_vms().contains(&vm.id);
         troubles.extend(crate::vms::guard_drops::problems(&view.guard_drops));
 
         Ok(PlacementExplanationView {

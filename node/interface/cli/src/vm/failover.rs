@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use clap::Args;
-use pollux_api::{ApiError, ErrorCode, FailoverDrillRequest, Protection, VmView};
+use pollux_api::{ApiError, ErrorCode, FailoverDrillRequest, Protection};
 
-use super::{view, wait};
+use super::{exposure, wait};
 use crate::{
     CliContext,
     confirm::confirm,
     exit::CliError,
-    output::{note, now_ms, show},
+    output::{note, show},
     suggest,
 };
 
@@ -69,5 +69,5 @@ pub(crate) async fn run(context: &CliContext, verb: FailoverArgs) -> Result<(), 
     let next = if vm.at_risk { "; waiting for its new secondary" } else { "" };
     note(&format!("VM {} has failed over from {from} to {to}{next}", vm.name));
     let vm = wait::until_protected(client, vm, verb.timeout).await?;
-    show(context.format, &vm, |vm: &VmView| format!("VM {}: {}\n", vm.name, view::protection(vm, now_ms())))
+    exposure::show_protection(context, vm).await
 }

@@ -7,9 +7,9 @@ use pollux_api::{LockstepPreflight, Protection, SetVm, SetVmProtectionRequest, V
 use pollux_state::limits::THROTTLE_PERCENT;
 
 use super::{
-    add_replicas,
+    add_replicas, exposure,
     migrate::milliseconds,
-    view::{self, blocker_rows, yes_no},
+    view::{blocker_rows, yes_no},
     wait,
 };
 use crate::{
@@ -17,7 +17,7 @@ use crate::{
     bandwidth_arg::rate_text,
     dry_run::preview_settings,
     exit::{CliError, CliExit},
-    output::{format_ms, list, now_ms, show, table},
+    output::{format_ms, list, show, table},
 };
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -124,7 +124,7 @@ pub(crate) async fn run(context: &CliContext, verb: ProtectArgs) -> Result<(), C
 
     let waits = !verb.detach && accepted.phase != VmOwnershipPhaseView::Stopped;
     let vm = if waits { wait::until_protected(client, accepted, verb.timeout).await? } else { accepted };
-    show(context.format, &vm, |vm| format!("VM {}: {}\n", vm.name, view::protection(vm, now_ms())))
+    exposure::show_protection(context, vm).await
 }
 
 /// Parses a percentage, as `50` or `50%`.
