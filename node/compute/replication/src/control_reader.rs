@@ -8,13 +8,16 @@ use pollux_vm::migration_messages::MessageToTarget;
 use pollux_wire::limits::DEVICE_STATE_BYTES_MAX;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch},
-    time::{Instant, sleep_until},
+    time::{Instant, sleep, sleep_until},
 };
 
 use super::{ReplicationError, ReplicationServices, Result, control_stream::receive_message, page_stream::fill};
 
 /// Milliseconds without data after which a lockstep primary counts as lost. It sends a message every 50 ms.
 pub(crate) const HEARTBEAT_TIMEOUT_MS: u64 = 400;
+/// The last part of that timeout, which counts from when this node notices the silence. If it was stalled itself, the
+/// primary's messages are still waiting to be read.
+const LISTEN_MS: u64 = 100;
 /// Maximum number of queued messages: more than a source sends before it waits for an answer.
 const QUEUE_MAX: usize = 32;
 
@@ -76,12 +79,15 @@ impl LastSourceContact {
     /// Waits until the source times out, and returns the error.
     pub(crate) async fn wait_for_timeout(&self) -> ReplicationError {
         loop {
-            // Read again after each sleep, since any data from the source moves the deadline.
-            let end = *self.at.borrow() + Duration::from_millis(HEARTBEAT_TIMEOUT_MS);
-            if Instant::now() >= end {
+            let contact = *self.at.borrow();
+            sleep_until(contact + Duration::from_millis(HEARTBEAT_TIMEOUT_MS - LISTEN_MS)).await;
+            if *self.at.borrow() != contact {
+                continue;
+            }
+            sleep(Duration::from_millis(LISTEN_MS)).await;
+            if *self.at.borrow() == contact {
                 return ReplicationError::HeartbeatTimeout { ms: HEARTBEAT_TIMEOUT_MS };
             }
-            sleep_until(end).await;
         }
     }
 }
@@ -167,5 +173,37 @@ async fn receive_state(
         Ok(state) if state.len() == state_bytes => Ok(Bytes::from(state)),
         Ok(state) => Err(ReplicationError::StateLength { found: state.len(), expected: state_bytes }),
         Err(error) => Err(ReplicationError::Decompress(error)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::{advance, timeout};
+
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_millis(HEARTBEAT_TIMEOUT_MS);
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_source_times_out_on_time() {
+        let began = Instant::now();
+        let (_contact, at) = watch::channel(began);
+        LastSourceContact { at }.wait_for_timeout().await;
+        assert_eq!(began.elapsed(), TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn own_stall_is_not_taken_for_the_silence_of_the_source() {
+        let (contact, at) = watch::channel(Instant::now());
+        let last_contact = LastSourceContact { at };
+        let mut timed_out = std::pin::pin!(last_contact.wait_for_timeout());
+        assert!(timeout(TIMEOUT / 10, &mut timed_out).await.is_err());
+
+        advance(2 * TIMEOUT).await;
+        assert!(timeout(TIMEOUT / 10, &mut timed_out).await.is_err(), "it has not read its socket yet");
+        let heard = Instant::now();
+        contact.send_replace(heard);
+        timed_out.await;
+        assert_eq!(heard.elapsed(), TIMEOUT);
     }
 }
