@@ -226,6 +226,8 @@ impl<'a> ConsoleSession<'a> {
                 biased;
                 Ok(()) = applied.changed() => {}
                 alive = changes.changed() => if !alive {
+                    // The entry that ended the VM's actor may have been applied since the first branch was polled.
+                    self.check_local(&self.cluster.applied())?;
                     return Err(ConsoleClosed::reattach("the VM has left this node, or the node's daemon is stopping"));
                 },
                 Ok(()) = attached.changed() => {}
