@@ -93,7 +93,7 @@ impl ClusterState {
         // has none, if the guest returns to it.
         let has_returned = vm.takeover.is_some_and(|takeover| takeover.previous_owner.node == vm.location());
         let needs_undo_data = vm.takeover.is_some() && (!has_returned || self.level < MEMORY_ADMISSION_SINCE);
-        let has_share = move |node: &NodeId| vm.pair.is_some() || needs_undo_data && *node == vm.location();
+        let has_share = move |node: &NodeId| vm.pair.is_some() || (needs_undo_data && *node == vm.location());
         occupied_nodes(vm, destination).filter(has_share)
     }
 

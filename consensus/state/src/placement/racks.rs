@@ -5,7 +5,7 @@ use alloc::{
     vec::Vec,
 };
 
-use super::{Obstacle, VmScheduler, VmToPlace, related_vms};
+use super::{Circumstances, Obstacle, VmScheduler, VmToPlace, related_vms};
 use crate::{
     ClusterState,
     ha_settings::is_storm,
@@ -44,10 +44,10 @@ impl ClusterState {
 impl VmScheduler<'_> {
     /// What would go wrong if the nodes of `rack` failed together now.
     #[must_use]
-    pub fn rack_risks(&self, rack: &BTreeSet<NodeId>, voters: &BTreeSet<NodeId>) -> Vec<RackRisk> {
+    pub fn rack_risks(&self, rack: &BTreeSet<NodeId>, given: &Circumstances) -> Vec<RackRisk> {
         let mut risks = Vec::new();
 
-        if !self.keeps_quorum(rack, voters) {
+        if !self.keeps_quorum(rack, &given.voters) {
             risks.push(RackRisk::Quorum);
         }
 
@@ -64,7 +64,8 @@ impl VmScheduler<'_> {
             risks.push(RackRisk::Volumes(volumes));
         }
 
-        let vms = self.plan_failover_of(rack).stays_down;
+        let suspension = self.state.healing_suspension(&self.unresponsive, given.now);
+        let vms = self.permitted(self.plan_failover_of(rack), suspension).stays_down;
         if !vms.is_empty() {
             risks.push(RackRisk::Vms(vms));
         }

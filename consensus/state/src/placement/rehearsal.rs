@@ -54,8 +54,7 @@ impl Rehearsal {
     pub fn play(state: &ClusterState, given: &Circumstances) -> Self {
         let scheduler = VmScheduler::new(state, given.down.clone()).with_facts(&given.hosts);
         let up = state.nodes.keys().filter(|node| !given.down.contains(node));
-        let risks =
-            |(rack, nodes): (&str, BTreeSet<NodeId>)| (rack.into(), scheduler.rack_risks(&nodes, &given.voters));
+        let risks = |(rack, nodes): (&str, BTreeSet<NodeId>)| (rack.into(), scheduler.rack_risks(&nodes, given));
         Self {
             present: scheduler.plan_recovery(given.now),
             nodes: up.map(|node| (*node, scheduler.rehearse_loss(*node, given))).collect(),
@@ -63,10 +62,11 @@ impl Rehearsal {
         }
     }
 
-    /// The protected VMs that would not survive the loss of some node.
+    /// The protected VMs that would not survive the loss of some node, or do not survive a present one.
     #[must_use]
     pub fn exposed_vms(&self) -> BTreeSet<VmId> {
-        self.nodes.values().flat_map(|plan| &plan.stays_down).map(|(vm, _)| *vm).collect()
+        let plans = self.nodes.values().chain([&self.present]);
+        plans.flat_map(|plan| &plan.stays_down).map(|(vm, _)| *vm).collect()
     }
 }
 
@@ -90,7 +90,7 @@ impl VmScheduler<'_> {
 
     /// Takes the restarts out of `plan` that the leader would not propose, or the log would refuse. A takeover needs
     /// neither a lease nor the leader's healing.
-    fn permitted(&self, mut plan: FailoverPlan, suspension: Option<HaSuspension>) -> FailoverPlan {
+    pub(super) fn permitted(&self, mut plan: FailoverPlan, suspension: Option<HaSuspension>) -> FailoverPlan {
         plan.moved.retain(|step| {
             let Some(vm) = self.state.vms.get(&step.vm).filter(|vm| !vm.has_synced_secondary()) else { return true };
             let obstacle = if vm.phase.owner().is_some() && !vm.committed_to_lease {

@@ -1,7 +1,7 @@
 //! Racks in placement, and the effects of losing one.
 
 use super::*;
-use crate::placement::{Obstacle, ObstacleKind, RackRisk, VmScheduler};
+use crate::placement::{Circumstances, Obstacle, ObstacleKind, RackRisk, VmScheduler};
 
 fn set_racks(cluster: &mut ClusterStateFixture, racks: [&str; 3]) {
     for (node, rack) in [N1, N2, N3].into_iter().zip(racks) {
@@ -42,7 +42,8 @@ fn rack_with_all_replicas_and_most_voters_is_not_survived() {
 
     let racks = cluster.state.racks();
     let scheduler = VmScheduler::new(&cluster.state, BTreeSet::new());
-    let risks = |rack| scheduler.rack_risks(&racks[rack], &[N1, N2, N3].into());
+    let given = Circumstances { voters: [N1, N2, N3].into(), ..Circumstances::default() };
+    let risks = |rack| scheduler.rack_risks(&racks[rack], &given);
     let message = "no healthy node has volume data in sync".into();
     let vms = RackRisk::Vms(vec![(WEB, Obstacle { kind: ObstacleKind::Volume(DATA), message })]);
     assert_eq!(risks("a"), [RackRisk::Quorum, RackRisk::Storm, RackRisk::Volumes(vec![DATA]), vms]);

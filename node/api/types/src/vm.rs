@@ -227,7 +227,8 @@ pub struct VmView {
     #[serde(default)]
     pub protection: Protection,
     /// True if it runs without the secondary, the lease or the replicas that its protection needs. The cluster's
-    /// `cannot_restart` also has the VMs for which other hosts lack something.
+    /// `cannot_restart` also has the VMs for which other hosts lack something; only `vm why` and `top` include
+    /// those here.
     #[serde(default)]
     pub at_risk: bool,
     /// Time spent at risk. Absent if there was none.

@@ -52,6 +52,21 @@ fn status_notices_what_a_restart_would_lack() {
 }
 
 #[test]
+fn paused_healing_shows_on_the_vm_and_its_rack() {
+    let cluster = with_protected_vm();
+    for node in ["n1", "n2", "n3"] {
+        cluster.run(&format!("node set {node} --rack rack-{node}")).success();
+    }
+    cluster.run("cluster pause-healing 1h").success();
+
+    let why = cluster.json("vm why web");
+    let found = problem(&why["troubles"], "no_restart_target").unwrap_or_else(|| panic!("{why}"));
+    assert!(found["todo"].to_string().contains("pollux cluster resume-healing"), "{found}");
+    let racks = cluster.json("cluster status")["racks"].to_string();
+    assert!(racks.contains("automatic restarts are suspended"), "{racks}");
+}
+
+#[test]
 fn remedy_for_a_disk_on_one_other_host_makes_the_cluster_healthy() {
     let cluster = with_protected_vm();
     cluster.run("volume replica remove data n1:fast --allow-unprotected").success();

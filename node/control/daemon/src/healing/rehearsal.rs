@@ -11,12 +11,15 @@ use pollux_state::{
     feature_level::REHEARSAL_SINCE,
     ha_settings::HaSuspension,
     id::{NodeId, VmId},
+    limits::PAIR_NODES_MIN,
     placement::{Circumstances, HostFacts, Obstacle, ObstacleKind, PlacementBlockerKind, Rehearsal, Remedy},
     vm::{Protection, Vm},
     volume::Volume,
 };
 
-use crate::{cluster_handle::DownNodes, name_list_format::format_names, peers::rpc::ask, services::HealingService};
+use crate::{
+    cluster_handle::DownNodes, name_list_format::format_names, peers::rpc::ask, services::HealingService, visibility,
+};
 
 impl HealingService {
     /// Plays the loss of each host and rack, with what the hosts have now. Also returns the reports of their pools.
@@ -58,14 +61,25 @@ impl HealingService {
     }
 }
 
-/// The losses that protected VMs would not survive. VMs with the same reason and remedy share a problem. Only the VMs
-/// that `is_shown` selects are named.
-pub(crate) fn problems(state: &ClusterState, rehearsal: &Rehearsal, is_shown: impl Fn(&Vm) -> bool) -> Vec<Problem> {
+/// The losses that protected VMs would not survive. It names only VMs that the caller may see, and omits the
+/// causes that the cluster's status reports anyway.
+pub(crate) fn cluster_problems(state: &ClusterState, rehearsal: &Rehearsal) -> Vec<Problem> {
+    problems(state, rehearsal, |vm, obstacle| {
+        visibility::vm(vm) && !has_vm_problem(vm, obstacle) && !has_cluster_problem(state, obstacle)
+    })
+}
+
+/// The losses that one VM would not survive.
+pub(crate) fn vm_problems(state: &ClusterState, rehearsal: &Rehearsal, id: VmId) -> Vec<Problem> {
+    problems(state, rehearsal, |vm, obstacle| vm.id == id && !has_vm_problem(vm, obstacle))
+}
+
+/// The obstacles that `is_shown` selects. VMs with the same reason and remedy share a problem.
+fn problems(state: &ClusterState, rehearsal: &Rehearsal, is_shown: impl Fn(&Vm, &Obstacle) -> bool) -> Vec<Problem> {
     let mut groups = BTreeMap::<(&str, String), (BTreeSet<String>, BTreeSet<&str>)>::new();
     for (node, plan) in &rehearsal.nodes {
         for (vm, obstacle) in &plan.stays_down {
-            let Some(vm) = state.vms.get(vm).filter(|vm| is_shown(vm)) else { continue };
-            if !has_own_problem(state, vm, obstacle) {
+            if let Some(vm) = state.vms.get(vm).filter(|vm| is_shown(vm, obstacle)) {
                 let (nodes, vms) = groups.entry((&obstacle.message, remedy(state, obstacle))).or_default();
                 nodes.insert(state.node_name(*node));
                 vms.insert(&vm.spec.name);
@@ -87,14 +101,20 @@ pub(crate) fn exposed_vms(state: &ClusterState, rehearsal: &Rehearsal) -> Vec<St
     rehearsal.exposed_vms().into_iter().filter_map(name).collect()
 }
 
-/// True if the status reports the cause of this obstacle anyway.
-fn has_own_problem(state: &ClusterState, vm: &Vm, obstacle: &Obstacle) -> bool {
+/// True for a lockstep VM that is reported as lacking its secondary.
+fn has_vm_problem(vm: &Vm, obstacle: &Obstacle) -> bool {
+    obstacle.kind == ObstacleKind::NoLease && vm.protection == Protection::Lockstep
+}
+
+/// True if the cause is a node that is down, or suspended healing.
+fn has_cluster_problem(state: &ClusterState, obstacle: &Obstacle) -> bool {
     match obstacle.kind {
         ObstacleKind::SecondaryLost | ObstacleKind::Suspended(_) => true,
-        ObstacleKind::NoLease => vm.protection == Protection::Lockstep,
         // With enough nodes, it is a voter that is down or missing.
-        ObstacleKind::NoQuorum => state.nodes.len() >= pollux_state::limits::PAIR_NODES_MIN,
-        ObstacleKind::Volume(_) | ObstacleKind::VolumeDown(_) | ObstacleKind::Placement(_) => false,
+        ObstacleKind::NoQuorum => state.nodes.len() >= PAIR_NODES_MIN,
+        ObstacleKind::NoLease | ObstacleKind::Volume(_) | ObstacleKind::VolumeDown(_) | ObstacleKind::Placement(_) => {
+            false
+        }
     }
 }
 
@@ -125,6 +145,9 @@ fn advice(state: &ClusterState, obstacle: ObstacleKind) -> String {
         }
         ObstacleKind::SecondaryLost => "bring one of its two hosts back",
         ObstacleKind::NoLease => "wait: its host confirms the protection within a second, if it has a quorum",
+        ObstacleKind::NoQuorum if state.nodes.len() >= PAIR_NODES_MIN => {
+            "bring back the voters that are missing; see `pollux cluster status`"
+        }
         ObstacleKind::NoQuorum => "add a third node, or a witness: `pollux cluster token --node NAME --witness`",
         ObstacleKind::Suspended(HaSuspension::Storm { .. }) => {
             "check the hosts; if they are really off: `pollux cluster resume-healing --despite-storm 30m`"

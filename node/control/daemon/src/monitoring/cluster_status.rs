@@ -125,7 +125,7 @@ impl ClusterReports {
             crate::backups::problems(&state, cluster.wall.now()),
             reported,
             problems::suspension_problem(&state, &down, cluster.wall.now()).into_iter().collect(),
-            rehearsal::problems(&state, &rehearsal, crate::visibility::vm),
+            rehearsal::cluster_problems(&state, &rehearsal),
             healing::rack_problems(&state, &rehearsal),
         ];
         let found: Vec<Problem> = found.into_iter().flatten().chain(crate::notifications::problems(&state)).collect();

@@ -108,7 +108,7 @@ fn vm_problems(
         problems.push(of_host);
     } else {
         problems.extend(at_risk(state, &[vm]));
-        problems.extend(rehearsal::problems(state, rehearsal, |exposed| exposed.id == vm.id));
+        problems.extend(rehearsal::vm_problems(state, rehearsal, vm.id));
     }
     problems.extend(crate::nodes::cluster_shutdown::vm_problem(state, vm));
 

@@ -3,45 +3,55 @@
 
 use std::slice;
 
-use pollux_api::{ApiError, ClusterView, ListQuery, VmView};
+use pollux_api::{ApiError, ClusterView, ListQuery, Protection, VmView};
 
 use super::view;
 use crate::{
     CliContext,
     exit::CliError,
-    output::{OutputFormat, now_ms, show},
+    output::{OutputFormat, note, now_ms, show},
     suggest,
 };
 
 pub(super) async fn list(context: &CliContext, query: ListQuery) -> Result<Vec<VmView>, CliError> {
+    // Side by side, since each takes a while in a large cluster.
     let (vms, status) = tokio::join!(context.client.list_vms(&query), status(context));
     let mut vms = vms?;
-    if let Some(status) = status? {
-        status.mark_exposed(&mut vms);
-    }
+    mark(&mut vms, status);
     Ok(vms)
 }
 
 pub(super) async fn find(context: &CliContext, name: &str) -> Result<VmView, CliError> {
-    mark(context, suggest::find_vm(&context.client, name).await?).await
+    Ok(rehearsed(context, suggest::find_vm(&context.client, name).await?).await)
 }
 
 /// Prints the protection that a command has left `vm` with.
 pub(super) async fn show_protection(context: &CliContext, vm: VmView) -> Result<(), CliError> {
-    let vm = mark(context, vm).await?;
+    let vm = rehearsed(context, vm).await;
     show(context.format, &vm, |vm| format!("VM {}: {}\n", vm.name, view::protection(vm, now_ms())))
 }
 
-async fn mark(context: &CliContext, mut vm: VmView) -> Result<VmView, CliError> {
-    if let Some(status) = status(context).await? {
-        status.mark_exposed(slice::from_mut(&mut vm));
+async fn rehearsed(context: &CliContext, mut vm: VmView) -> VmView {
+    if vm.protection != Protection::None {
+        mark(slice::from_mut(&mut vm), status(context).await);
     }
-    Ok(vm)
+    vm
 }
 
-async fn status(context: &CliContext) -> Result<Option<ClusterView>, ApiError> {
-    if context.format != OutputFormat::Table {
-        return Ok(None);
+/// A failure is only noted: the command itself has succeeded.
+fn mark(vms: &mut [VmView], status: Option<Result<ClusterView, ApiError>>) {
+    match status {
+        Some(Ok(status)) => status.mark_exposed(vms),
+        Some(Err(error)) => note(&format!("the protection has not been checked: {error}")),
+        None => {}
     }
-    context.client.cluster().await.map(Some)
+}
+
+/// `None`: the output is no text.
+async fn status(context: &CliContext) -> Option<Result<ClusterView, ApiError>> {
+    if context.format != OutputFormat::Table {
+        return None;
+    }
+    // It must not wait for a quorum, nor replace the age of a stale read.
+    Some(context.client.clone().stale().cluster().await)
 }

@@ -183,7 +183,7 @@ pub(crate) async fn until_running(client: &ApiClient, vm: VmView, limit: Duratio
     })
 }
 
-/// Waits until the VM would survive the loss of its host.
+/// Waits until the VM has the secondary or the lease that its protection needs.
 pub(crate) async fn until_protected(client: &ApiClient, vm: VmView, limit: Duration) -> Result<VmView, CliError> {
     let name = vm.name.clone();
     let check = |vm: &VmView| {
