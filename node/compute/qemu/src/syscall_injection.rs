@@ -6,8 +6,8 @@
 //! registers and lets it run. Tracing belongs to a thread, so all of this happens on the spawner's.
 //!
 //! In the same way the spawner sets the child's parent-death signal once more: AppArmor and SELinux clear it when an
-//! exec changes the profile. Until then the tracing binds the child to this thread: if the tracer dies, the child ends
-//! by the very signal that stopped it, and later by a ptrace option.
+//! exec changes the profile. From the end of the exec until then, the tracing binds the child to this thread: if the
+//! tracer dies, the child ends by the very signal that stopped it, and later by a ptrace option.
 
 use std::os::fd::{BorrowedFd, OwnedFd};
 
@@ -164,7 +164,7 @@ mod tests {
 
     use super::*;
 
-    /// The parent may die before it has done anything about its child.
+    /// The parent may die before it has done anything about its stopped child.
     #[test]
     #[expect(clippy::zombie_processes, reason = "it is waited for by its number")]
     fn a_child_whose_tracer_dies_first_never_runs() {
@@ -172,7 +172,11 @@ mod tests {
             let mut command = Command::new("sleep");
             command.arg("1000");
             crate::sys::before_exec(&mut command, Vec::new(), || Ok(trace_me()?));
-            command.spawn().unwrap()
+            let child = command.spawn().unwrap();
+            // `spawn` returns during the exec, and only a child that is still traced at its end stops.
+            let pid = rustix::process::Pid::from_child(&child);
+            waitid(WaitId::Pid(pid), WaitIdOptions::STOPPED | WaitIdOptions::NOWAIT).unwrap();
+            child
         })
         .join()
         .unwrap();
