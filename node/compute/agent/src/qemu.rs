@@ -137,16 +137,16 @@ struct QemuGuestRegistry {
 
 impl QemuGuestRegistry {
     fn live_guests(&self) -> Vec<Arc<QemuGuest>> {
-        let mut guests = self.guests.lock();
-        guests.retain(|guest| guest.strong_count() > 0);
-        let known = guests.clone();
-        // The filter may drop the last reference to a guest, which frees its memory.
-        drop(guests);
+        // A copy, because the filter may drop the last reference to a guest, which frees its memory.
+        let known = self.guests.lock().clone();
         known.iter().filter_map(Weak::upgrade).filter(|guest| !guest.stopped.is_cancelled()).collect()
     }
 
     fn register(&self, guest: &Arc<QemuGuest>) {
-        self.guests.lock().push(Arc::downgrade(guest));
+        let mut guests = self.guests.lock();
+        // A weak reference keeps the guest's allocation.
+        guests.retain(|guest| guest.strong_count() > 0);
+        guests.push(Arc::downgrade(guest));
     }
 }
 
