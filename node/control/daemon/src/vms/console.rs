@@ -205,6 +205,7 @@ impl<'a> ConsoleSession<'a> {
         output.send_event(ConsoleEvent::Attached { node, others: self.others }).await?;
 
         let mut typed = vec![0; INPUT_BYTES_MAX];
+        let mut has_actor = true;
         loop {
             // Marked before the state is read, so that no change is missed between reading and waiting.
             changes.mark_seen();
@@ -212,6 +213,10 @@ impl<'a> ConsoleSession<'a> {
             // The output comes first, so that the client has all of it before it is told to reattach.
             self.send_output(output).await?;
             self.check_local(&state)?;
+            // Only now: if an entry has ended the actor, the state gives the better reason.
+            if !has_actor {
+                return Err(ConsoleClosed::reattach("the VM has left this node, or the node's daemon is stopping"));
+            }
             self.forward_input(output).await?;
 
             let others = attached.borrow_and_update().saturating_sub(1);
@@ -225,11 +230,7 @@ impl<'a> ConsoleSession<'a> {
             tokio::select! {
                 biased;
                 Ok(()) = applied.changed() => {}
-                alive = changes.changed() => if !alive {
-                    // The entry that ended the VM's actor may have been applied since the first branch was polled.
-                    self.check_local(&self.cluster.applied())?;
-                    return Err(ConsoleClosed::reattach("the VM has left this node, or the node's daemon is stopping"));
-                },
+                alive = changes.changed() => has_actor = alive,
                 Ok(()) = attached.changed() => {}
                 read = input.read(&mut typed[..capacity]), if capacity > 0 => match read {
                     Ok(count @ 1..) => self.pending_input.extend_from_slice(&typed[..count]),
