@@ -42,7 +42,8 @@ pub struct ClusterView {
     pub vms_running: u64,
     /// Problems, the worst first.
     pub problems: Vec<crate::Problem>,
-    /// Protected VMs that would stay down or stall if some host were lost now, or that stay down with theirs; `problems` says why.
+    /// Protected VMs that would stay down or stall if some host were lost now, and those whose host is lost already and
+    /// that no other can restart. `problems` says why.
     #[serde(default)]
     pub cannot_restart: Vec<String>,
     /// Most recent successful failovers.

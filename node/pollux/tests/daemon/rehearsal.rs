@@ -52,6 +52,21 @@ fn status_notices_what_a_restart_would_lack() {
 }
 
 #[test]
+fn vm_that_stays_down_with_its_host_is_not_called_protected() {
+    let mut cluster = TestCluster::new(3);
+    cluster.run("vm create web --kernel /boot/vmlinuz --node n2 --protect restart --wait").success();
+    cluster.wait_healthy();
+    cluster.run("cluster pause-healing 1h").success();
+    cluster.kill("n2");
+    cluster.wait_down("n2");
+
+    let status = cluster.json("cluster status");
+    assert_eq!(status["cannot_restart"], json!(["web"]), "{status}");
+    let text = cluster.run("vm show web").success().out;
+    assert!(text.contains("NOT NOW"), "{text}");
+}
+
+#[test]
 fn paused_healing_shows_on_the_vm_and_its_rack() {
     let cluster = with_protected_vm();
     for node in ["n1", "n2", "n3"] {

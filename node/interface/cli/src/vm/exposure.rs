@@ -3,7 +3,7 @@
 
 use std::slice;
 
-use pollux_api::{ApiError, ClusterView, ListQuery, Protection, VmView};
+use pollux_api::{ClusterView, ListQuery, Protection, VmView};
 
 use super::view;
 use crate::{
@@ -17,7 +17,9 @@ pub(super) async fn list(context: &CliContext, query: ListQuery) -> Result<Vec<V
     // Side by side, since each takes a while in a large cluster.
     let (vms, status) = tokio::join!(context.client.list_vms(&query), status(context));
     let mut vms = vms?;
-    mark(&mut vms, status);
+    if let Some(status) = status {
+        status.mark_exposed(&mut vms);
+    }
     Ok(vms)
 }
 
@@ -32,26 +34,20 @@ pub(super) async fn show_protection(context: &CliContext, vm: VmView) -> Result<
 }
 
 async fn rehearsed(context: &CliContext, mut vm: VmView) -> VmView {
-    if vm.protection != Protection::None {
-        mark(slice::from_mut(&mut vm), status(context).await);
+    if vm.protection != Protection::None
+        && let Some(status) = status(context).await
+    {
+        status.mark_exposed(slice::from_mut(&mut vm));
     }
     vm
 }
 
-/// A failure is only noted: the command itself has succeeded.
-fn mark(vms: &mut [VmView], status: Option<Result<ClusterView, ApiError>>) {
-    match status {
-        Some(Ok(status)) => status.mark_exposed(vms),
-        Some(Err(error)) => note(&format!("the protection has not been checked: {error}")),
-        None => {}
-    }
-}
-
-/// `None`: the output is no text.
-async fn status(context: &CliContext) -> Option<Result<ClusterView, ApiError>> {
+/// `None` if the output is no text. A failure is only noted: the command itself has succeeded.
+async fn status(context: &CliContext) -> Option<ClusterView> {
     if context.format != OutputFormat::Table {
         return None;
     }
     // It must not wait for a quorum, nor replace the age of a stale read.
-    Some(context.client.clone().stale().cluster().await)
+    let status = context.client.clone().stale().cluster().await;
+    status.inspect_err(|error| note(&format!("the protection has not been checked: {error}"))).ok()
 }
