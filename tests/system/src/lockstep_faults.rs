@@ -104,8 +104,9 @@ const FILL: &str = "FILL 8 random";
 const DIRTY: &str = "DIRTY 8 2";
 /// How long links are cut and hosts are frozen; longer than any failure detection timeout.
 const OUTAGE: Duration = Duration::from_secs(6);
-/// The outage for an unprotected guest, which after 5 s would correctly be restarted elsewhere.
-const OUTAGE_UNPROTECTED: Duration = Duration::from_secs(3);
+/// The outage for an unprotected guest: as long as its fence lasts. It may be restarted elsewhere 3.75 s after its last
+/// lease (safety rule 7), which can be 0.5 s old when the outage begins. That leaves a second to reconnect.
+const OUTAGE_UNPROTECTED: Duration = Duration::from_millis(2_250);
 
 /// A cluster that runs one case after another.
 pub struct LockstepFaultHarness {
