@@ -168,6 +168,7 @@ fn a_vm_that_was_handed_over_is_not_pruned() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn what_is_exported_can_be_applied() {
     let cluster = TestCluster::with_pool();
     cluster.add_vault("");

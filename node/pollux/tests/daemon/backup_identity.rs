@@ -43,6 +43,7 @@ fn a_name_never_stands_for_the_backup_of_another_vm() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn the_last_backup_follows_its_vm_until_it_is_deleted() {
     let cluster = TestCluster::with_pool();
     cluster.add_vault("");

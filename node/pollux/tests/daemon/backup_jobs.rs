@@ -10,6 +10,7 @@ use crate::{
 };
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn job_runs_under_a_new_leader_with_the_key_from_another_host() {
     let mut cluster = TestCluster::led_by_n1(3);
     cluster.add_pools("fast");
@@ -90,6 +91,7 @@ fn retention_spares_the_backups_of_vms_that_the_run_did_not_cover() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn backup_of_a_vm_on_a_dead_host_is_overdue() {
     let mut cluster = TestCluster::new(3);
     cluster.add_vault("");

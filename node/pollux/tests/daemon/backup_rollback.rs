@@ -52,6 +52,7 @@ fn rollback_keeps_the_vm_and_its_former_self_can_return() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn rollback_that_is_interrupted_leaves_no_volumes() {
     let mut cluster = TestCluster::with_pool();
     cluster.add_vault("");
@@ -70,6 +71,7 @@ fn rollback_that_is_interrupted_leaves_no_volumes() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn rollback_to_unreadable_data_leaves_the_vm_as_it_is() {
     let cluster = TestCluster::with_pool();
     let (vault, _) = cluster.add_vault("");

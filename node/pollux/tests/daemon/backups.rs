@@ -156,6 +156,7 @@ fn increment_reads_nothing_and_the_audit_finds_an_untracked_change() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn new_identity_reaches_cloud_init() {
     let cluster = TestCluster::with_pool();
     let image = cluster.dir().join("cloud.raw");

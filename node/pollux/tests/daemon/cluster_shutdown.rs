@@ -122,6 +122,7 @@ fn witness_that_ends_the_quorum_waits_too() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn vms_start_by_priority_when_all_hosts_are_back_after_cluster_shutdown() {
     let mut cluster = TestCluster::with_shutdown_delay(QUICK_SHUTDOWN);
     cluster.boot("batch", "--node n1 --priority low");

@@ -53,6 +53,7 @@ fn data_of_live_host_cannot_be_given_up() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn lost_firmware_variables_are_replaced() {
     let mut cluster = TestCluster::new(3);
     cluster.add_pools("fast");

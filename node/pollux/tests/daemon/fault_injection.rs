@@ -190,6 +190,7 @@ fn daemon_recovers_from_an_injected_crash() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn run_that_hits_no_vm_is_inconclusive() {
     let cluster = TestCluster::new(2);
     cluster.join("w3", &["--witness"]);

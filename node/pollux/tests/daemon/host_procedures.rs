@@ -61,6 +61,7 @@ impl TestCluster {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn reinstalled_host_keeps_its_address_and_its_data() {
     let mut cluster = TestCluster::new(3);
     let pool = cluster.pool("n2", "fast");

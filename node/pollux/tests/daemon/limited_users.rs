@@ -283,6 +283,7 @@ fn a_quota_binds_users_but_not_admins() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn clone_and_rollback_name_a_disk_that_was_detached_since() {
     let (mount, cluster, _) = two_teams();
     let _mount = mount;
@@ -325,6 +326,7 @@ fn a_job_protects_its_backups_from_a_teams_admin() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_teams_admin_rolls_back_its_vm_but_not_onto_another_network() {
     let cluster = TestCluster::with_pool();
     cluster.add_vault("");

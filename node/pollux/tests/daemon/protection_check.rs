@@ -246,6 +246,7 @@ fn creations_on_different_nodes_do_not_count_twice_on_the_room_for_a_restart() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn restore_does_not_start_in_the_room_for_a_restart() {
     let cluster = with_room_for_one_restart();
     cluster.add_vault("");
@@ -260,6 +261,7 @@ fn restore_does_not_start_in_the_room_for_a_restart() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn rollback_into_one_pool_is_refused_if_the_vm_is_protected() {
     let cluster = with_web();
     cluster.add_vault("");
@@ -303,6 +305,7 @@ fn imported_vm_stays_stopped_if_its_room_is_taken_during_the_copy() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn import_that_starts_over_keeps_its_override() {
     let mut cluster = with_room_for_one_restart();
     cluster.add_pools("fast");

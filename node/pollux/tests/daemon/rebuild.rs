@@ -113,6 +113,7 @@ fn settings_and_replica_counts_are_checked() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn volumes_that_are_created_while_a_host_is_away_get_their_replica_later() {
     let mut cluster = TestCluster::new(3);
     for node in ["n1", "n2"] {

@@ -5,6 +5,7 @@ use serde_json::Value;
 use crate::harness::{TestCluster, wait_until};
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn stale_reads_report_their_age_without_quorum() {
     let mut cluster = TestCluster::new(3);
     let fresh: Vec<Value> = cluster.run_on("n3", "node list -o json").success().json();

@@ -26,6 +26,7 @@ fn deleted_vm_returns_with_its_data_beside_its_successor() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn clock_that_is_a_day_ahead_of_the_others_purges_nothing() {
     let mut cluster = TestCluster::new(3);
     cluster.add_pools("fast");

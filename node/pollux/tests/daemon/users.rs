@@ -168,6 +168,7 @@ fn a_removed_node_does_not_get_the_key() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_node_without_a_quorum_is_skipped() {
     let cluster = TestCluster::new(3);
     let root = cluster.add_user("root", "admin");
@@ -454,6 +455,7 @@ fn web_ui_respects_roles_and_escapes_text() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_client_waits_for_a_free_connection() {
     let cluster = TestCluster::new(1);
     let admin = cluster.add_user("root", "admin");

@@ -39,6 +39,7 @@ fn watchdog_and_priority_are_set_and_shown() {
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn high_priority_vm_gets_remaining_capacity() {
     let mut cluster = TestCluster::new(3);
     // Enough for one VM plus the host's reserve.
