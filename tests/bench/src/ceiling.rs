@@ -14,7 +14,7 @@ use pollux_bench::{BenchRow, LinkShaping, median};
 
 use crate::{
     compared_migrators::BenchedMigrationSystem,
-    migration_case::{MigrationCase, RANDOM_MIB},
+    migration_case::{MigrationCase, RANDOM_MIB, Workload},
     storage_move::{self, image},
     testbed::BenchTestbed,
     vm_with_volume::create_pools,
@@ -84,11 +84,11 @@ pub(crate) fn verdicts(rows: &[BenchRow]) -> Vec<String> {
 }
 
 fn migrate(testbed: &BenchTestbed, system: BenchedMigrationSystem) -> Result<f64> {
-    let mut migrator = system.start(testbed, MigrationCase::Random)?;
+    let mut migrator = system.start(testbed, MigrationCase::Random, None)?;
     testbed.wait_booted()?;
-    MigrationCase::Random.prepare(testbed)?;
+    let workload = Workload::random(testbed)?;
     let ceiling = ceiling_mb_s(testbed, system.name(), RANDOM_MIB * MIB, || migrator.migrate().map(drop))?;
-    MigrationCase::Random.check(testbed).context("after the migration")?;
+    workload.finish(testbed).context("after the migration")?;
     migrator.destroy()?;
     Ok(ceiling)
 }

@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use clap::ValueEnum;
 
-use self::qemu_native::{QemuMigrationPair, QemuMigrationTransport};
-use crate::{comparison::POLLUX, migration_case::MigrationCase, testbed::BenchTestbed};
+use self::qemu_native::{MultifdCompression, QemuMigrationPair};
+use crate::{comparison::POLLUX, migration_case::MigrationCase, real_work::DebianVm, testbed::BenchTestbed};
 
 /// Downtime budget of every system, in milliseconds. Pollux's default.
 const DOWNTIME_BUDGET_MS: u32 = 300;
@@ -26,31 +26,37 @@ pub(crate) const VCPUS: &str = "1";
 pub(crate) enum BenchedMigrationSystem {
     /// Pollux.
     Pollux,
-    /// QEMU's own pre-copy over plain TCP.
-    #[value(name = "qemu-precopy-tcp")]
-    PrecopyTcp,
     /// QEMU's own pre-copy over several connections, encrypted.
     #[value(name = "qemu-multifd-tls")]
     MultifdTls,
+    /// The same, compressed with zstd.
+    #[value(name = "qemu-multifd-zstd-tls")]
+    MultifdZstdTls,
 }
 
 impl BenchedMigrationSystem {
-    pub(crate) const PEERS: [Self; 2] = [Self::PrecopyTcp, Self::MultifdTls];
+    pub(crate) const PEERS: [Self; 2] = [Self::MultifdTls, Self::MultifdZstdTls];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Pollux => POLLUX,
-            Self::PrecopyTcp => "qemu-precopy-tcp",
             Self::MultifdTls => "qemu-multifd-tls",
+            Self::MultifdZstdTls => "qemu-multifd-zstd-tls",
         }
     }
 
-    /// Starts the guest of a case on the source. It may not have booted yet.
-    pub(crate) fn start(self, testbed: &BenchTestbed, case: MigrationCase) -> Result<Box<dyn BenchGuestMigrator + '_>> {
+    /// Starts the guest of a case on the source: `debian`, or else the small one. It may not have booted yet.
+    pub(crate) fn start<'a>(
+        self,
+        testbed: &'a BenchTestbed,
+        case: MigrationCase,
+        debian: Option<&'a DebianVm<'a>>,
+    ) -> Result<Box<dyn BenchGuestMigrator + 'a>> {
+        let qemu = |compression| QemuMigrationPair::start(testbed, case, debian.map(DebianVm::export), compression);
         Ok(match self {
-            Self::Pollux => Box::new(pollux::PolluxMigrationBenchVm::create(testbed, case)?),
-            Self::PrecopyTcp => Box::new(QemuMigrationPair::start(testbed, case, QemuMigrationTransport::Tcp)?),
-            Self::MultifdTls => Box::new(QemuMigrationPair::start(testbed, case, QemuMigrationTransport::MultifdTls)?),
+            Self::Pollux => Box::new(pollux::PolluxMigrationBenchVm::start(testbed, case, debian)?),
+            Self::MultifdTls => Box::new(qemu(MultifdCompression::None)?),
+            Self::MultifdZstdTls => Box::new(qemu(MultifdCompression::Zstd)?),
         })
     }
 }

@@ -7,7 +7,8 @@ use pollux_lab::{Lab, LabNamespaceHost};
 /// Rate and MTU of the links between the nodes.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct LinkShaping {
-    /// Rate limit of the links between the nodes, in Mbit/s per direction [default: unlimited].
+    /// Rate limit of the links between the nodes, in Mbit/s per direction [default: 1000 for the Debian guest in
+    /// `migrate` and `storage-move`; else unlimited].
     #[arg(long, value_parser = clap::value_parser!(u32).range(10..=100_000))]
     link_mbit: Option<u32>,
     /// MTU of those links, in bytes [default: 1500].
@@ -22,18 +23,25 @@ impl LinkShaping {
         Self { link_mbit: Some(mbit), link_mtu: None }
     }
 
+    /// The same, with this rate unless it has one.
+    #[must_use]
+    pub fn or_limited_to(self, mbit: u32) -> Self {
+        Self { link_mbit: self.link_mbit.or(Some(mbit)), ..self }
+    }
+
     /// Shapes the links of these nodes. An existing connection between daemons keeps its datagram size.
     ///
     /// # Errors
     /// The kernel refuses, or `tc` is missing.
     pub fn apply(self, lab: &Lab, nodes: &[&LabNamespaceHost]) -> Result<()> {
         for node in nodes {
-            if let Some(mbit) = self.link_mbit {
-                let rate = format!("{mbit}mbit");
+            let queue = match self.link_mbit {
                 // The burst is about a millisecond of NIC traffic. Packets that queue too long are dropped, as by a
                 // switch.
-                configure(node, &format!("tc qdisc add dev cluster0 root tbf rate {rate} burst 256k latency 20ms"))?;
-            }
+                Some(mbit) => format!("tbf rate {mbit}mbit burst 256k latency 20ms"),
+                None => "noqueue".to_owned(),
+            };
+            configure(node, &format!("tc qdisc replace dev cluster0 root {queue}"))?;
             if let Some(mtu) = self.link_mtu {
                 let switch = lab.switch_namespace();
                 configure(node, &format!("ip -n {switch} link set cluster-{} mtu {mtu}", node.name()))?;

@@ -32,6 +32,7 @@ mod outage_phases;
 mod pause_forecast;
 mod probe_process;
 mod qemu_checkpoint_cost;
+mod real_work;
 mod restart_daemon;
 mod scale;
 mod self_healing;
@@ -65,7 +66,7 @@ struct BenchCli {
 
 #[derive(Subcommand)]
 enum BenchSubcommand {
-    /// Migrates the same guest with Pollux, QEMU's pre-copy over TCP, and QEMU's multifd over TLS.
+    /// Migrates the same guest with Pollux and with QEMU's multifd.
     Migrate(migrate::MigrationBenchOptions),
     /// Profiles a migration and a rebuild, and reports the throughput that their busiest serial work allows.
     Ceiling(ceiling::CeilingBenchOptions),
@@ -184,7 +185,7 @@ fn measure(bench: BenchSubcommand, workspace: &BenchWorkspace) -> Result<BenchRe
         }
         BenchSubcommand::StorageMove(options) => {
             let all = storage_move::run(&testbed()?, &options)?;
-            BenchReport::new(&comparison::rows(&all), storage_move::table(&all), storage_move::verdicts(&all))
+            BenchReport::new(&comparison::rows(&all), migration_report::table(&all), storage_move::verdicts(&all))
         }
         BenchSubcommand::Guest(options) => {
             let all = guest_speed::run(&testbed()?, &options)?;

@@ -1,6 +1,6 @@
 //! `migrate`: migrates the same guests with each system.
 //!
-//! The systems are interleaved (A B C A B C), so that background noise affects all equally. Every migration boots its
+//! The systems are interleaved (A B A B), so that background noise affects all equally. Every migration boots its
 //! own guest and target, so that none benefits from an earlier warm-up.
 
 use std::{
@@ -20,6 +20,7 @@ use crate::{
     migration_case::MigrationCase,
     migration_stats::MigrationBenchSample,
     probe_process::{BlackoutProbeProcess, check_rules},
+    real_work::{self, DebianVm, RealWorkOptions},
     testbed::BenchTestbed,
     traffic_meter::MigrationTrafficMeter,
     warm_memory::WarmMemory,
@@ -27,17 +28,19 @@ use crate::{
 
 /// Time for which the client probes before and after a migration.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
+/// Replies every millisecond would take much of an emulated vCPU from the workload, and of a core from the compression.
+const DEBIAN_PROBE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The migrations to measure.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct MigrationBenchOptions {
     /// Migrations per system and case.
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1000))]
     runs: u32,
     /// Only this case; may be given several times [default: all of them].
     #[arg(long = "case", value_enum)]
     cases: Vec<MigrationCase>,
-    /// Only this system, to profile it; may be given several times. Without Pollux and a peer there is nothing to compare.
+    /// Only this system; may be given several times [default: Pollux, and QEMU's best for each case].
     #[arg(long = "system", value_enum)]
     systems: Vec<BenchedMigrationSystem>,
     /// Keep every CPU busy during the migrations.
@@ -45,53 +48,83 @@ pub(crate) struct MigrationBenchOptions {
     busy: bool,
     #[command(flatten)]
     cables: LinkShaping,
+    #[command(flatten)]
+    work: RealWorkOptions,
+}
+
+impl MigrationBenchOptions {
+    fn cases(&self) -> &[MigrationCase] {
+        if !self.cases.is_empty() {
+            &self.cases
+        } else if self.work.has_guest() {
+            MigrationCase::value_variants()
+        } else {
+            &[MigrationCase::Random]
+        }
+    }
+
+    fn systems(&self, case: MigrationCase) -> Vec<BenchedMigrationSystem> {
+        if self.systems.is_empty() { vec![BenchedMigrationSystem::Pollux, case.peer()] } else { self.systems.clone() }
+    }
 }
 
 /// Runs all cases. The caller tears the lab down.
 pub(crate) fn run(testbed: &BenchTestbed, options: &MigrationBenchOptions) -> Result<Vec<CompetitorComparison>> {
-    let cases = if options.cases.is_empty() { MigrationCase::value_variants() } else { &options.cases };
-    let systems = if options.systems.is_empty() { BenchedMigrationSystem::value_variants() } else { &options.systems };
     let runs = options.runs;
-    let busy_threads = if options.busy { cpu_load_generator::cpu_count() } else { 0 };
-    options.cables.apply(&testbed.lab, &testbed.nodes())?;
-
-    let mut progress = BenchProgressPrinter::new(cases.len() * systems.len() * runs as usize);
+    let per_run: usize = options.cases().iter().map(|case| options.systems(*case).len()).sum();
+    let mut progress = BenchProgressPrinter::new(per_run * runs as usize);
     let peers = BenchedMigrationSystem::PEERS.map(BenchedMigrationSystem::name);
+
     let mut comparisons = Vec::new();
-    for case in cases {
+    for &case in options.cases() {
+        let cables =
+            if case.disk().is_some() { options.cables.or_limited_to(real_work::LINK_MBIT) } else { options.cables };
+        cables.apply(&testbed.lab, &testbed.nodes())?;
+        let create = |content| DebianVm::create(testbed, &options.work, content, &[&testbed.source, &testbed.target]);
+        let debian = case.disk().map(create).transpose()?;
+
         let mut samples = Vec::new();
         for run in 1..=runs {
-            for system in systems {
-                let what = format!("{:7} {run}/{runs} {:16}", case.name(), system.name());
-                let sample =
-                    measure(testbed, *case, *system, busy_threads).with_context(|| format!("{what} failed"))?;
-                let values = sample.values(*case);
+            for system in options.systems(case) {
+                let what = format!("{:11} {run}/{runs} {:21}", case.name(), system.name());
+                let sample = measure(testbed, options, case, debian.as_ref(), system);
+                let values = sample.with_context(|| format!("{what} failed"))?.values(case);
                 progress.report(&what, &values);
                 samples.push((system.name(), values));
             }
         }
         comparisons.extend(compare(case.name(), &samples, &peers));
+        debian.map(DebianVm::delete).transpose()?;
     }
     Ok(comparisons)
 }
 
-/// Boots, migrates, checks and destroys one guest.
+/// Boots, migrates, checks and stops one guest.
 fn measure(
     testbed: &BenchTestbed,
+    options: &MigrationBenchOptions,
     case: MigrationCase,
+    debian: Option<&DebianVm<'_>>,
     system: BenchedMigrationSystem,
-    busy_threads: usize,
 ) -> Result<MigrationBenchSample> {
-    let mut migrator = system.start(testbed, case)?;
+    let verify_disk_data = || debian.map_or(Ok(()), DebianVm::verify_data);
+    let mut migrator = system.start(testbed, case, debian)?;
     let boot = testbed.wait_booted()?.boot;
-    case.prepare(testbed)?;
+    // This also warms the page cache.
+    verify_disk_data()?;
+    let workload = case.start(testbed, &options.work.corpus)?;
     let warm_memory = WarmMemory::reserve()?;
 
-    let mut probe = BlackoutProbeProcess::start(testbed)?;
+    let mut probe = match debian {
+        Some(_) => BlackoutProbeProcess::with_interval(testbed, DEBIAN_PROBE_INTERVAL)?,
+        None => BlackoutProbeProcess::start(testbed)?,
+    };
     thread::sleep(SETTLE_TIME);
     let quiet = probe.mark("before")?;
     ensure!(quiet.answered > 0, "the guest answers no datagrams: {quiet:?}");
 
+    let busy_threads = if options.busy { cpu_load_generator::cpu_count() } else { 0 };
+    let began = Instant::now();
     let (pause, cpu_s, total, traffic) = cpu_load_generator::with_load(busy_threads, || {
         let meter = MigrationTrafficMeter::start(&testbed.source);
         let started = Instant::now();
@@ -101,11 +134,13 @@ fn measure(
         thread::sleep(SETTLE_TIME);
         anyhow::Ok((pause, cpu_s, total, traffic))
     })?;
+    let window = began..Instant::now();
     let report = probe.mark("move")?;
     drop(probe);
 
     validate(&report, &boot)?;
-    case.check(testbed).context("after the migration")?;
+    let transactions = workload.finish(testbed).context("after the migration")?;
+    verify_disk_data().context("after the migration")?;
     migrator.destroy()?;
     print_phases(&pause);
     Ok(MigrationBenchSample {
@@ -115,6 +150,7 @@ fn measure(
         blackout_ms: report.longest_gap_ms,
         pause_ms: pause.ms,
         cpu_s,
+        client_p99: real_work::p99_within(&transactions, &window),
     })
 }
 

@@ -1,13 +1,17 @@
-//! The guests to migrate: their memory size and workload.
+//! The guests to migrate, and their workloads.
 
 use std::time::Duration;
 
 use anyhow::Result;
 use clap::ValueEnum;
 
-use crate::testbed::BenchTestbed;
+use crate::{
+    compared_migrators::BenchedMigrationSystem,
+    real_work::{self, Corpus, DatabaseClients, DiskContent, Heap, TransactionTiming},
+    testbed::BenchTestbed,
+};
 
-/// Longest wait for the guest to fill or to check its memory.
+/// Longest wait for the small guest to fill or to check its memory.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(180);
 /// The random data in the memory of that case, in MiB.
 pub(crate) const RANDOM_MIB: u64 = 768;
@@ -15,19 +19,22 @@ pub(crate) const RANDOM_MIB: u64 = 768;
 /// A guest to migrate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum MigrationCase {
-    /// 512 MiB, mostly unused; idle.
-    Idle,
-    /// 1 GiB; rewrites 512 MiB of text, page after page, at 50 MB/s.
-    Dirty50,
-    /// 1 GiB, three quarters filled with random data; idle.
+    /// Debian with 2 GiB, and all its files in the page cache; idle.
+    FileServer,
+    /// Debian with 2 GiB, and PostgreSQL under load with a table of text.
+    Database,
+    /// Debian with 2 GiB, and a heap of text that is on no disk; idle.
+    Heap,
+    /// The small guest with 1 GiB, three quarters filled with random data; idle.
     Random,
 }
 
 impl MigrationCase {
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Self::Idle => "idle",
-            Self::Dirty50 => "dirty50",
+            Self::FileServer => "file-server",
+            Self::Database => "database",
+            Self::Heap => "heap",
             Self::Random => "random",
         }
     }
@@ -35,30 +42,63 @@ impl MigrationCase {
     /// Its memory, in MiB.
     pub(crate) fn memory_mib(self) -> u32 {
         match self {
-            Self::Idle => 512,
-            Self::Dirty50 | Self::Random => 1024,
+            Self::FileServer | Self::Database | Self::Heap => real_work::MEMORY_MIB,
+            Self::Random => 1024,
         }
     }
 
-    /// The line-protocol requests that prepare the booted guest.
-    fn requests(self) -> Vec<String> {
+    /// The data on the Debian guest's disk. `None`: it is the small guest, which has no disk.
+    pub(crate) fn disk(self) -> Option<DiskContent> {
         match self {
-            Self::Idle => Vec::new(),
-            Self::Dirty50 => vec!["FILL 512 text".to_owned(), "DIRTY 512 50".to_owned()],
-            Self::Random => vec![format!("FILL {RANDOM_MIB} random")],
+            Self::FileServer => Some(DiskContent::Files),
+            Self::Database => Some(DiskContent::Database),
+            Self::Heap => Some(DiskContent::Nothing),
+            Self::Random => None,
         }
     }
 
-    /// Starts the workload, and returns once it runs.
-    pub(crate) fn prepare(self, testbed: &BenchTestbed) -> Result<()> {
-        for request in self.requests() {
-            testbed.request_ok(&request, RESPONSE_TIMEOUT)?;
+    /// The best that QEMU has for this case, with encryption.
+    pub(crate) fn peer(self) -> BenchedMigrationSystem {
+        match self {
+            Self::FileServer | Self::Database | Self::Heap => BenchedMigrationSystem::MultifdZstdTls,
+            Self::Random => BenchedMigrationSystem::MultifdTls,
         }
-        Ok(())
     }
 
-    /// Has the guest verify the memory that it filled.
-    pub(crate) fn check(self, testbed: &BenchTestbed) -> Result<()> {
-        if self.requests().is_empty() { Ok(()) } else { testbed.request_ok("CHECK", RESPONSE_TIMEOUT).map(drop) }
+    /// Starts the workload in the booted guest, and returns once it runs.
+    pub(crate) fn start(self, testbed: &BenchTestbed, corpus: &Corpus) -> Result<Workload> {
+        match self {
+            Self::FileServer => Ok(Workload::PageCache),
+            Self::Database => Ok(Workload::Database(Box::new(DatabaseClients::start(testbed)?))),
+            Self::Heap => Ok(Workload::Heap(Heap::fill(testbed, corpus)?)),
+            Self::Random => Workload::random(testbed),
+        }
+    }
+}
+
+/// A running workload.
+pub(crate) enum Workload {
+    /// Nothing but the files that the guest has read.
+    PageCache,
+    Database(Box<DatabaseClients>),
+    Heap(Heap),
+    Random,
+}
+
+impl Workload {
+    pub(crate) fn random(testbed: &BenchTestbed) -> Result<Self> {
+        testbed.request_ok(&format!("FILL {RANDOM_MIB} random"), RESPONSE_TIMEOUT)?;
+        Ok(Self::Random)
+    }
+
+    /// Verifies its memory. Returns the transactions of its clients, if it has any.
+    pub(crate) fn finish(self, testbed: &BenchTestbed) -> Result<Vec<TransactionTiming>> {
+        match self {
+            Self::PageCache => {}
+            Self::Database(clients) => return clients.finish(),
+            Self::Heap(heap) => heap.verify(testbed)?,
+            Self::Random => drop(testbed.request_ok("CHECK", RESPONSE_TIMEOUT)?),
+        }
+        Ok(Vec::new())
     }
 }

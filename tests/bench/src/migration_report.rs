@@ -1,17 +1,23 @@
 //! The migration report: a table, and which targets are met.
 
 use crate::{
-    compared_migrators::BenchedMigrationSystem,
     comparison::{self, BenchMetric, CompetitorComparison, cells},
     migration_case::MigrationCase,
-    migration_stats::{BLACKOUT, CPU, RATE},
+    migration_stats::{BLACKOUT, CLIENT_P99, CPU, TOTAL, WIRE},
 };
 
-/// The ratios aimed at (tests/bench/TARGETS.md): the blackout against any peer, and the rate against multifd over TLS.
-const BLACKOUT_RATIO_MAX: f64 = 0.8;
-const CPU_RATIO_MAX: f64 = 0.8;
-const RATE_RATIOS_MIN: [(MigrationCase, f64); 3] =
-    [(MigrationCase::Idle, 1.2), (MigrationCase::Dirty50, 1.2), (MigrationCase::Random, 0.9)];
+/// The largest ratios aimed at, beside each case's peer (tests/bench/TARGETS.md).
+const RATIOS_MAX: [(MigrationCase, BenchMetric, f64); 9] = [
+    (MigrationCase::FileServer, TOTAL, 0.45),
+    (MigrationCase::FileServer, WIRE, 0.3),
+    (MigrationCase::Database, TOTAL, 0.45),
+    (MigrationCase::Database, WIRE, 0.3),
+    (MigrationCase::Database, CLIENT_P99, 1.0),
+    (MigrationCase::Heap, TOTAL, 1.05),
+    (MigrationCase::Random, TOTAL, 1.0),
+    (MigrationCase::Random, BLACKOUT, 0.8),
+    (MigrationCase::Random, CPU, 0.8),
+];
 
 /// Medians, with the range in parentheses.
 pub(crate) fn table(comparisons: &[CompetitorComparison]) -> String {
@@ -27,33 +33,22 @@ pub(crate) fn table(comparisons: &[CompetitorComparison]) -> String {
 
 /// A line for each target, as far as it was measured.
 pub(crate) fn verdicts(comparisons: &[CompetitorComparison]) -> Vec<String> {
-    let mut lines = Vec::new();
-    for blackout in comparisons.iter().filter(|comparison| comparison.metric == BLACKOUT) {
-        let is_met = blackout.ratio() <= BLACKOUT_RATIO_MAX;
-        lines.push(verdict(blackout, is_met, &format!("at most {BLACKOUT_RATIO_MAX:.1}")));
-    }
-    for (case, least) in RATE_RATIOS_MIN {
-        for rate in against_multifd(comparisons, case, RATE) {
-            lines.push(verdict(rate, rate.ratio() >= least, &format!("at least {least:.1}")));
-        }
-    }
-    for cpu in against_multifd(comparisons, MigrationCase::Random, CPU) {
-        lines.push(verdict(cpu, cpu.ratio() <= CPU_RATIO_MAX, &format!("at most {CPU_RATIO_MAX:.1}")));
-    }
-    lines
+    let judge = |(case, metric, most): (MigrationCase, BenchMetric, f64)| {
+        verdict_on_ratio(comparisons, case.name(), metric, case.peer().name(), most)
+    };
+    RATIOS_MAX.into_iter().filter_map(judge).collect()
 }
 
-/// The comparisons with multifd over TLS for one case and metric.
-fn against_multifd(
+/// The line for a target that is a largest ratio; `None` if that was not measured.
+pub(crate) fn verdict_on_ratio(
     comparisons: &[CompetitorComparison],
-    case: MigrationCase,
+    case: &str,
     metric: BenchMetric,
-) -> impl Iterator<Item = &CompetitorComparison> {
-    comparisons.iter().filter(move |comparison| {
-        comparison.case == case.name()
-            && comparison.metric == metric
-            && comparison.peer_name == BenchedMigrationSystem::MultifdTls.name()
-    })
+    peer: &str,
+    most: f64,
+) -> Option<String> {
+    let found = comparisons.iter().find(|row| (row.case, row.metric, row.peer_name) == (case, metric, peer))?;
+    Some(verdict(found, found.ratio() <= most, &format!("at most {most}")))
 }
 
 pub(crate) fn verdict(comparison: &CompetitorComparison, is_met: bool, target: &str) -> String {
@@ -73,10 +68,10 @@ mod tests {
     fn comparisons() -> [CompetitorComparison; 4] {
         let spread = |median: f64| MedianAndRange { median, least: median / 2.0, most: median * 2.0 };
         let medians = [
-            ("idle", RATE, [1300.0, 1000.0], "qemu-multifd-tls"),
-            ("idle", BLACKOUT, [80.0, 100.0], "qemu-precopy-tcp"),
-            ("random", RATE, [444.44, 500.0], "qemu-multifd-tls"),
-            ("random", RATE, [1.0, 500.0], "qemu-precopy-tcp"),
+            ("database", WIRE, [300.0, 1000.0], "qemu-multifd-zstd-tls"),
+            ("random", BLACKOUT, [80.0, 100.0], "qemu-multifd-tls"),
+            ("heap", TOTAL, [1.06, 1.0], "qemu-multifd-zstd-tls"),
+            ("heap", TOTAL, [1.06, 5.0], "qemu-multifd-tls"),
         ];
         medians.map(|(case, metric, medians, peer_name)| {
             let [pollux, peer] = medians.map(spread);
@@ -86,7 +81,7 @@ mod tests {
 
     #[test]
     fn row_contains_the_medians() {
-        let expected = BenchRow::new("idle", "blackout_ms", 80.0, 100.0, "qemu-precopy-tcp");
+        let expected = BenchRow::new("random", "blackout_ms", 80.0, 100.0, "qemu-multifd-tls");
         assert_eq!(comparison::rows(&comparisons()[1..2]), [expected]);
     }
 
@@ -101,9 +96,9 @@ mod tests {
     #[test]
     fn a_target_is_met_at_its_bound_and_missed_beyond_it() {
         let verdicts = verdicts(&comparisons());
-        assert_eq!(verdicts.len(), 3, "there is no rate target against TCP: {verdicts:?}");
+        assert_eq!(verdicts.len(), 3, "only the best peer counts: {verdicts:?}");
         let met = |what: &str| verdicts.iter().find(|verdict| verdict.contains(what)).unwrap().starts_with("met");
-        assert!(met("idle    blackout_ms") && met("idle    guest_mb_s"));
-        assert!(!met("random  guest_mb_s"));
+        assert!(met("random  blackout_ms") && met("database wire_bytes"));
+        assert!(!met("heap    total_s"));
     }
 }

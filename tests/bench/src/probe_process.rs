@@ -6,6 +6,7 @@
 use std::{
     io::{BufRead as _, BufReader, Write as _},
     process::{ChildStdin, ChildStdout, Stdio},
+    time::Duration,
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -16,9 +17,6 @@ use pollux_probe::blackout::ProbeBlackoutStats;
 
 use crate::testbed::BenchTestbed;
 
-/// Between two datagrams, in microseconds.
-const INTERVAL_US: &str = "1000";
-
 /// A running probe, killed on drop.
 #[derive(Debug)]
 pub(crate) struct BlackoutProbeProcess {
@@ -28,11 +26,17 @@ pub(crate) struct BlackoutProbeProcess {
 }
 
 impl BlackoutProbeProcess {
+    /// Sends a datagram every millisecond.
     pub(crate) fn start(testbed: &BenchTestbed) -> Result<Self> {
+        Self::with_interval(testbed, Duration::from_millis(1))
+    }
+
+    pub(crate) fn with_interval(testbed: &BenchTestbed, interval: Duration) -> Result<Self> {
+        let interval_us = interval.as_micros().to_string();
         let probe = testbed.programs.probe.to_string_lossy().into_owned();
         let target = BenchTestbed::udp().to_string();
         let mut argv = if can_use_realtime(&testbed.client) { vec!["chrt", "--fifo", "1"] } else { Vec::new() };
-        argv.extend([&*probe, "blackout", "--udp", &target, "--interval-us", INTERVAL_US]);
+        argv.extend([&*probe, "blackout", "--udp", &target, "--interval-us", &interval_us]);
         let mut command = testbed.client.command(&argv);
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context("cannot start the probe")?;

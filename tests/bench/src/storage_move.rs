@@ -1,8 +1,7 @@
 //! `storage-move`: migrates the disk of a running, writing guest to another node with each system.
 //!
-//! The disk is large and a quarter full, in extents separated by holes. The guest keeps rewriting blocks at its start
-//! and reports the write latency. Every migration has its own guest, image and target. The systems are interleaved (A B
-//! A B), so that background noise affects all equally.
+//! The guest keeps rewriting blocks and reports the write latency. Every migration has a freshly booted guest and a new
+//! target. The systems are interleaved (A B A B), so that background noise affects all equally.
 
 mod host_write_baseline;
 pub(crate) mod image;
@@ -24,10 +23,11 @@ use pollux_bench::LinkShaping;
 use self::{host_write_baseline::NoisyNeighbour, qemu_block_mirror::QemuStorageBenchVm, stats::StorageMoveSample};
 pub(crate) use self::{
     rebuild::{compare_rebuild, start_degraded_vm},
-    stats::{table, verdicts},
+    stats::verdicts,
 };
 use crate::{
     comparison::{CompetitorComparison, POLLUX},
+    real_work::{self, DebianVm, DiskContent, RealWorkOptions, run_in_guest},
     testbed::BenchTestbed,
     traffic_meter::MigrationTrafficMeter,
 };
@@ -48,7 +48,10 @@ pub(crate) struct StorageMoveBenchOptions {
     /// Migrations per system.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     runs: u32,
-    /// The disk's size, in MiB; a quarter of it holds data.
+    /// Only this case; may be given several times [default: all of them].
+    #[arg(long = "case", value_enum)]
+    cases: Vec<StorageMoveCase>,
+    /// The size of the disk `random`, in MiB.
     #[arg(long, default_value_t = 8192, value_parser = clap::value_parser!(u64).range(128..=1_048_576))]
     size: u64,
     /// The guest's load on it, in requests per second.
@@ -59,9 +62,82 @@ pub(crate) struct StorageMoveBenchOptions {
     bandwidth_mb: Option<u64>,
     #[command(flatten)]
     cables: LinkShaping,
-    /// Only this system, to profile it; may be given several times.
-    #[arg(long = "system", value_enum)]
+    /// Only this system; may be given several times.
+    #[arg(long = "system", value_enum, default_values = ["pollux", "qemu-mirror"])]
     systems: Vec<BenchedDiskMoveSystem>,
+    #[command(flatten)]
+    work: RealWorkOptions,
+}
+
+impl StorageMoveBenchOptions {
+    fn cases(&self) -> &[StorageMoveCase] {
+        if !self.cases.is_empty() {
+            &self.cases
+        } else if self.work.has_guest() {
+            StorageMoveCase::value_variants()
+        } else {
+            &[StorageMoveCase::Random]
+        }
+    }
+}
+
+/// A disk to migrate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum StorageMoveCase {
+    /// A clone of the Debian image, with mixed files.
+    FileServer,
+    /// A clone of the Debian image, with a PostgreSQL table of text.
+    Database,
+    /// A clone of the Debian image that has only been booted.
+    YoungClone,
+    /// A large disk of the small guest, a quarter full of random data, in extents separated by holes.
+    Random,
+}
+
+impl StorageMoveCase {
+    fn name(self) -> &'static str {
+        match self {
+            Self::FileServer => "file-server",
+            Self::Database => "database",
+            Self::YoungClone => "young-clone",
+            Self::Random => "random",
+        }
+    }
+
+    /// The data on the Debian guest's disk. `None`: it is the small guest.
+    fn content(self) -> Option<DiskContent> {
+        match self {
+            Self::FileServer => Some(DiskContent::Files),
+            Self::Database => Some(DiskContent::Database),
+            Self::YoungClone => Some(DiskContent::Nothing),
+            Self::Random => None,
+        }
+    }
+}
+
+/// A guest with the disk of a case.
+#[derive(Debug, Clone, Copy)]
+enum StorageGuest<'a> {
+    /// The small guest, on a copy of this image.
+    Small(&'a Path),
+    Debian(&'a DebianVm<'a>),
+}
+
+impl StorageGuest<'_> {
+    /// Prepares the device whose first blocks the guest may overwrite, and returns its path.
+    fn writable_device(self, testbed: &BenchTestbed) -> Result<&'static str> {
+        match self {
+            Self::Small(_) => Ok("/dev/vda"),
+            Self::Debian(_) => {
+                let bytes = (BLOCKS << 12) + MIB;
+                run_in_guest(
+                    testbed,
+                    &format!("fallocate -l {bytes} /var/tmp/blocks && ln -s /var/tmp/blocks /dev/blocks"),
+                )?;
+                Ok("/dev/blocks")
+            }
+        }
+    }
 }
 
 /// A system that migrates disks.
@@ -75,13 +151,11 @@ pub(crate) enum BenchedDiskMoveSystem {
     QemuMirrorTls,
     /// The first with `copy-mode=write-blocking`: what is written meanwhile goes to both at once, as with Pollux.
     QemuMirrorBlocking,
-    /// No migration: a guest in plain QEMU, while a program writes as much to another file. Runs only if named with
-    /// `--system`.
+    /// No migration: a guest in plain QEMU, while a program writes as much to another file.
     Neighbour,
 }
 
 impl BenchedDiskMoveSystem {
-    const ALL: [Self; 4] = [Self::Pollux, Self::QemuMirror, Self::QemuMirrorTls, Self::QemuMirrorBlocking];
     const PEERS: [Self; 4] = [Self::QemuMirror, Self::QemuMirrorTls, Self::QemuMirrorBlocking, Self::Neighbour];
 
     fn name(self) -> &'static str {
@@ -111,46 +185,64 @@ pub(crate) trait BenchDiskMigrator {
 
 /// Runs the benchmark. The caller tears the lab down.
 pub(crate) fn run(testbed: &BenchTestbed, options: &StorageMoveBenchOptions) -> Result<Vec<CompetitorComparison>> {
-    options.cables.apply(&testbed.lab, &testbed.nodes())?;
-    let image = testbed.files.join("image");
-    image::create(&image, options.size * MIB).context("cannot create the image")?;
     crate::vm_with_volume::create_pools(testbed, [&testbed.source, &testbed.target])?;
+    let mut comparisons = Vec::new();
+    for &case in options.cases() {
+        if let Some(content) = case.content() {
+            options.cables.or_limited_to(real_work::LINK_MBIT).apply(&testbed.lab, &testbed.nodes())?;
+            let debian = DebianVm::create(testbed, &options.work, content, &[&testbed.source])?;
+            comparisons.extend(run_case(testbed, options, case, StorageGuest::Debian(&debian))?);
+            debian.delete()?;
+        } else {
+            options.cables.apply(&testbed.lab, &testbed.nodes())?;
+            let image = testbed.files.join("image");
+            image::create(&image, options.size * MIB).context("cannot create the image")?;
+            comparisons.extend(run_case(testbed, options, case, StorageGuest::Small(&image))?);
+        }
+    }
+    Ok(comparisons)
+}
 
-    let systems = if options.systems.is_empty() { BenchedDiskMoveSystem::ALL.as_slice() } else { &options.systems };
+fn run_case(
+    testbed: &BenchTestbed,
+    options: &StorageMoveBenchOptions,
+    case: StorageMoveCase,
+    guest: StorageGuest<'_>,
+) -> Result<Vec<CompetitorComparison>> {
     let mut samples = Vec::new();
     for run in 1..=options.runs {
-        for system in systems {
-            let what = format!("{run}/{} {:20}", options.runs, system.name());
-            let guest = start_guest(testbed, *system, &image, options)?;
-            let sample = measure(testbed, guest, options.rate).with_context(|| format!("{what} failed"))?;
+        for system in &options.systems {
+            let what = format!("{:11} {run}/{} {:20}", case.name(), options.runs, system.name());
+            let migrator = start_guest(testbed, *system, guest, options)?;
+            let sample = measure(testbed, guest, migrator, options.rate).with_context(|| format!("{what} failed"))?;
             eprintln!("bench: {what} {sample}");
             samples.push((system.name(), sample.values()));
         }
     }
-    Ok(stats::compare(&samples))
+    Ok(stats::compare(case, &samples))
 }
 
-/// Starts a guest under `system`, on its own copy of the image. It may not have booted yet.
+/// Starts a guest under `system`. It may not have booted yet.
 fn start_guest<'a>(
     testbed: &'a BenchTestbed,
     system: BenchedDiskMoveSystem,
-    image: &Path,
+    guest: StorageGuest<'a>,
     options: &StorageMoveBenchOptions,
 ) -> Result<Box<dyn BenchDiskMigrator + 'a>> {
-    let plain_qemu = |copy_mode| QemuStorageBenchVm::start(testbed, image, copy_mode, false);
+    let plain_qemu = |copy_mode| QemuStorageBenchVm::start(testbed, guest, copy_mode, false);
     Ok(match system {
         BenchedDiskMoveSystem::Pollux => {
-            Box::new(pollux_volume_move::PolluxStorageBenchVm::start(testbed, image, options.bandwidth_mb)?)
+            Box::new(pollux_volume_move::PolluxStorageBenchVm::start(testbed, guest, options.bandwidth_mb)?)
         }
         BenchedDiskMoveSystem::QemuMirror => Box::new(plain_qemu("background")?),
         BenchedDiskMoveSystem::QemuMirrorTls => {
-            Box::new(QemuStorageBenchVm::start(testbed, image, "background", true)?)
+            Box::new(QemuStorageBenchVm::start(testbed, guest, "background", true)?)
         }
         BenchedDiskMoveSystem::QemuMirrorBlocking => Box::new(plain_qemu("write-blocking")?),
         BenchedDiskMoveSystem::Neighbour => Box::new(NoisyNeighbour {
             guest: Box::new(plain_qemu("background")?),
             file: testbed.files.join("neighbour"),
-            // As much as the image has data.
+            // As much as the disk `random` has data.
             bytes: options.size * MIB / 4,
             mb_per_s: options.bandwidth_mb.unwrap_or(host_write_baseline::MB_PER_S),
         }),
@@ -158,29 +250,39 @@ fn start_guest<'a>(
 }
 
 /// Boots one guest, migrates and checks its disk, and destroys it.
-fn measure(testbed: &BenchTestbed, mut guest: Box<dyn BenchDiskMigrator + '_>, rate: u64) -> Result<StorageMoveSample> {
+fn measure(
+    testbed: &BenchTestbed,
+    guest: StorageGuest<'_>,
+    mut migrator: Box<dyn BenchDiskMigrator + '_>,
+    rate: u64,
+) -> Result<StorageMoveSample> {
     let request = |request: &str| testbed.request_ok(request, RESPONSE_TIMEOUT);
     testbed.wait_booted()?;
-    request(&format!("DISK /dev/vda {BLOCKS} {rate}"))?;
+    let device = guest.writable_device(testbed)?;
+    request(&format!("DISK {device} {BLOCKS} {rate}"))?;
     thread::sleep(WARM_UP);
     let idle = GuestDiskStats::parse(&request("DISK")?)?;
     ensure!(idle.writes > 0, "the guest writes nothing: {idle:?}");
     // Resets the latency statistics.
-    request(&format!("DISK /dev/vda {BLOCKS} {rate}"))?;
+    request(&format!("DISK {device} {BLOCKS} {rate}"))?;
 
     let meter = MigrationTrafficMeter::start(&testbed.source);
     let started = Instant::now();
-    let synced = guest.migrate_disk()?;
+    let synced = migrator.migrate_disk()?;
     let total = started.elapsed();
     let disk_stats = GuestDiskStats::parse(&request("DISK")?)?;
     let traffic = meter.finish();
     // The meter watches only the first link.
-    let wire_bytes = if guest.uses_network() && testbed.links == 1 { traffic?.bytes } else { 0 };
+    let wire_bytes = if migrator.uses_network() && testbed.links == 1 { traffic?.bytes } else { 0 };
 
     ensure!(disk_stats.errors == 0 && disk_stats.writes > idle.writes, "the guest could not write: {disk_stats:?}");
-    request(&format!("DISK /dev/vda {BLOCKS} 0"))?;
+    request(&format!("DISK {device} {BLOCKS} 0"))?;
     request("DISKCHECK").context("after the migration")?;
-    guest.destroy()?;
+    if let StorageGuest::Debian(debian) = guest {
+        // The guest has not read its data since it booted, so that comes from the new disk.
+        debian.verify_data().context("after the migration")?;
+    }
+    migrator.destroy()?;
     let GuestDiskStats { p99_us, longest_ms, .. } = disk_stats;
     Ok(StorageMoveSample { total, synced, wire_bytes, idle_p99_us: idle.p99_us, p99_us, longest_ms })
 }

@@ -25,8 +25,8 @@ const NODES: u8 = 3;
 pub(crate) const GUEST: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 10);
 /// The guest's MAC address, the same for every system.
 pub(crate) const MAC: &str = "52:54:00:be:7c:10";
-/// Longest wait for the guest to boot.
-const BOOT_TIMEOUT: Duration = Duration::from_secs(180);
+/// Longest wait for the guest to boot. Debian takes minutes if it is emulated on a busy machine.
+const BOOT_TIMEOUT: Duration = Duration::from_mins(10);
 const SWEEP: &str = r#""$0" lab down --name "$1"; rm -rf "$2""#;
 
 /// The programs and files that are used.

@@ -42,16 +42,21 @@ pub(crate) fn start(testbed: &BenchTestbed, memory_mib: u32) -> Result<()> {
     create_vm(testbed, memory_mib, &["--volume", DISK])
 }
 
-/// Creates and starts the VM, with further `options` of `vm create`.
+/// Creates and starts the VM with the small guest, and further `options` of `vm create`.
 pub(crate) fn create_vm(testbed: &BenchTestbed, memory_mib: u32, options: &[&str]) -> Result<()> {
-    let memory = memory_mib.to_string();
     let kernel = testbed.programs.kernel.to_string_lossy();
     let initrd = testbed.programs.initrd.to_string_lossy();
     let agent = if testbed.with_agent { "" } else { " pollux.agent=off" };
     let append = BenchTestbed::kernel_cmdline() + agent;
+    let guest = ["--kernel", &kernel, "--initrd", &initrd, "--append", &append];
+    create_without_kernel(testbed, memory_mib, &[&guest, options].concat())
+}
+
+/// Creates and starts the VM. The `options` say what it boots.
+pub(crate) fn create_without_kernel(testbed: &BenchTestbed, memory_mib: u32, options: &[&str]) -> Result<()> {
+    let memory = memory_mib.to_string();
     let nic = format!("br0,mac={MAC}");
     let mut args = vec!["vm", "create", NAME, "--node", testbed.source.name(), "--memory", &memory, "--nic", &nic];
-    args.extend(["--kernel", &kernel, "--initrd", &initrd, "--append", &append]);
     args.extend(options);
     args.extend(["--protect", "none", "--machine", MACHINE, "--cpu", CPU, "--vcpus", VCPUS]);
     testbed.pollux(&args).map(drop)

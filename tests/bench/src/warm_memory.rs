@@ -15,8 +15,8 @@ use memmap2::{Advice, MmapMut};
 const PIECE_BYTES: usize = 16 << 20;
 /// 1 GiB per second is freed, more than a copy allocates on two cores.
 const PIECE_INTERVAL: Duration = Duration::from_millis(16);
-/// Enough for five seconds.
-const PIECES: usize = 320;
+/// Enough for eight seconds.
+const PIECES: usize = 512;
 
 /// Memory that has been written to, so the machine's host has mapped it.
 pub(crate) struct WarmMemory {

@@ -5,6 +5,7 @@ use anyhow::{Context, Result, ensure};
 use super::{BenchGuestMigrator, DOWNTIME_BUDGET_MS, ReportedMigrationPause};
 use crate::{
     migration_case::MigrationCase,
+    real_work::DebianVm,
     testbed::BenchTestbed,
     vm_with_volume::{NAME, create_vm, delete_vm},
 };
@@ -13,12 +14,20 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct PolluxMigrationBenchVm<'a> {
     testbed: &'a BenchTestbed,
+    debian: Option<&'a DebianVm<'a>>,
 }
 
 impl<'a> PolluxMigrationBenchVm<'a> {
-    pub(super) fn create(testbed: &'a BenchTestbed, case: MigrationCase) -> Result<Self> {
-        create_vm(testbed, case.memory_mib(), &[])?;
-        Ok(Self { testbed })
+    pub(super) fn start(
+        testbed: &'a BenchTestbed,
+        case: MigrationCase,
+        debian: Option<&'a DebianVm<'a>>,
+    ) -> Result<Self> {
+        match debian {
+            Some(debian) => debian.start()?,
+            None => create_vm(testbed, case.memory_mib(), &[])?,
+        }
+        Ok(Self { testbed, debian })
     }
 }
 
@@ -35,6 +44,9 @@ impl BenchGuestMigrator for PolluxMigrationBenchVm<'_> {
     }
 
     fn destroy(self: Box<Self>) -> Result<()> {
-        delete_vm(self.testbed)
+        match self.debian {
+            Some(debian) => debian.stop(),
+            None => delete_vm(self.testbed),
+        }
     }
 }

@@ -61,6 +61,8 @@ impl BenchQemuConfig<'_> {
 pub(crate) enum BenchQemuDisk<'a> {
     /// A raw file, by the name [`DISK`].
     File(&'a Path),
+    /// The same, with a system that boots instead of the small guest.
+    BootFile(&'a Path),
     /// The socket of an NBD server.
     Nbd(&'a Path),
     /// The socket of a vhost-user-blk server.
@@ -85,9 +87,11 @@ pub(super) fn qemu_argv(
     add_board(&mut with, machine);
     add_connections(&mut with, machine.virtio, tap, qmp, console);
     add_disk(&mut with, machine);
-    with("-kernel", programs.kernel.to_string_lossy().into_owned());
-    with("-initrd", programs.initrd.to_string_lossy().into_owned());
-    with("-append", BenchTestbed::kernel_cmdline());
+    if !matches!(machine.disk, Some(BenchQemuDisk::BootFile(_))) {
+        with("-kernel", programs.kernel.to_string_lossy().into_owned());
+        with("-initrd", programs.initrd.to_string_lossy().into_owned());
+        with("-append", BenchTestbed::kernel_cmdline());
+    }
     add_migration(&mut with, machine);
     line.extend(["-nodefaults", "-no-user-config", "-no-shutdown"].map(str::to_owned));
     line
@@ -136,8 +140,10 @@ fn add_disk(with: &mut impl FnMut(&str, String), machine: &BenchQemuConfig<'_>) 
     }
     match disk {
         None => {}
-        Some(BenchQemuDisk::File(file)) => {
-            with("-blockdev", format!("driver=file,node-name=file0,filename={},discard=unmap", file.display()));
+        Some(BenchQemuDisk::File(file) | BenchQemuDisk::BootFile(file)) => {
+            // Both ends of a migration share this machine's page cache, so the target need not drop it in the pause.
+            let options = "discard=unmap,drop-cache=off";
+            with("-blockdev", format!("driver=file,node-name=file0,filename={},{options}", file.display()));
             with("-blockdev", format!("driver=raw,node-name={DISK},file=file0,discard=unmap"));
             with("-device", virtio_blk);
         }

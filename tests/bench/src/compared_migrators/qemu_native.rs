@@ -1,13 +1,13 @@
 //! QEMU's native migration, set up as documented: one QEMU on each node, driven over QMP.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
 use super::{
     BenchGuestMigrator, DOWNTIME_BUDGET_MS, ReportedMigrationPause, certificates,
-    qemu_command_line::{BenchQemuConfig, QemuMigrationRole},
+    qemu_command_line::{BenchQemuConfig, BenchQemuDisk, QemuMigrationRole},
     qemu_process::{StandaloneQemuProcess, create_tap, delete_tap},
 };
 use crate::{
@@ -24,20 +24,28 @@ const BANDWIDTH_MAX: i64 = i64::MAX;
 /// Timeout of a migration.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// The transport of the peers' memory.
+/// The compression of the pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum QemuMigrationTransport {
-    /// One plain TCP connection, QEMU's default.
-    Tcp,
-    /// Several connections, encrypted. Pages are not compressed, which is QEMU's default too.
-    MultifdTls,
+pub(super) enum MultifdCompression {
+    /// QEMU's default.
+    None,
+    /// At its default level, 1.
+    Zstd,
+}
+
+/// The settings that both QEMUs share.
+#[derive(Debug, Clone, Copy)]
+struct PairSettings<'a> {
+    memory_mib: u32,
+    /// Both open the same file, as on shared storage.
+    boot_disk: Option<&'a Path>,
+    compression: MultifdCompression,
 }
 
 /// The source QEMU, and the target once the migration starts.
 pub(super) struct QemuMigrationPair<'a> {
     testbed: &'a BenchTestbed,
-    case: MigrationCase,
-    transport: QemuMigrationTransport,
+    settings: PairSettings<'a>,
     source: StandaloneQemuProcess,
     target: Option<StandaloneQemuProcess>,
 }
@@ -46,18 +54,20 @@ impl<'a> QemuMigrationPair<'a> {
     pub(super) fn start(
         testbed: &'a BenchTestbed,
         case: MigrationCase,
-        transport: QemuMigrationTransport,
+        boot_disk: Option<&'a Path>,
+        compression: MultifdCompression,
     ) -> Result<Self> {
         create_tap(&testbed.source)?;
         create_tap(&testbed.target)?;
-        let source = start_qemu(testbed, case, transport, QemuMigrationRole::Source)?;
-        Ok(Self { testbed, case, transport, source, target: None })
+        let settings = PairSettings { memory_mib: case.memory_mib(), boot_disk, compression };
+        let source = start_qemu(testbed, settings, QemuMigrationRole::Source)?;
+        Ok(Self { testbed, settings, source, target: None })
     }
 }
 
 impl BenchGuestMigrator for QemuMigrationPair<'_> {
     fn migrate(&mut self) -> Result<ReportedMigrationPause> {
-        let target = start_qemu(self.testbed, self.case, self.transport, QemuMigrationRole::Target)?;
+        let target = start_qemu(self.testbed, self.settings, QemuMigrationRole::Target)?;
         let target = self.target.insert(target);
         let address = format!("tcp:{}:{PORT}", node_address(&self.testbed.target)?);
         let migration = async {
@@ -95,30 +105,31 @@ impl BenchGuestMigrator for QemuMigrationPair<'_> {
 /// Starts a QEMU and configures it for migration.
 fn start_qemu(
     testbed: &BenchTestbed,
-    case: MigrationCase,
-    transport: QemuMigrationTransport,
+    settings: PairSettings<'_>,
     role: QemuMigrationRole,
 ) -> Result<StandaloneQemuProcess> {
-    let keys = match transport {
-        QemuMigrationTransport::MultifdTls => Some(certificates::directory(&testbed.files)?),
-        QemuMigrationTransport::Tcp => None,
+    let keys = certificates::directory(&testbed.files)?;
+    let machine = BenchQemuConfig {
+        credentials: Some(&keys),
+        disk: settings.boot_disk.map(BenchQemuDisk::BootFile),
+        ..BenchQemuConfig::plain(settings.memory_mib, role)
     };
-    let machine = BenchQemuConfig { credentials: keys.as_deref(), ..BenchQemuConfig::plain(case.memory_mib(), role) };
-    StandaloneQemuProcess::start(testbed, &machine, setup(transport, role))
+    StandaloneQemuProcess::start(testbed, &machine, setup(settings.compression, role))
 }
 
 /// The settings of each side before a migration.
-fn setup(transport: QemuMigrationTransport, role: QemuMigrationRole) -> Vec<(&'static str, Value)> {
-    let on = |capability: &str| json!({ "capability": capability, "state": true });
-    let mut capabilities = vec![on("events")];
-    let mut parameters = json!({ "max-bandwidth": BANDWIDTH_MAX, "downtime-limit": DOWNTIME_BUDGET_MS });
-    if transport == QemuMigrationTransport::MultifdTls {
-        capabilities.push(on("multifd"));
-        parameters["multifd-channels"] = CHANNELS.into();
-        parameters["tls-creds"] = "tls".into();
-        if role == QemuMigrationRole::Source {
-            parameters["tls-hostname"] = certificates::HOSTNAME.into();
-        }
+fn setup(compression: MultifdCompression, role: QemuMigrationRole) -> Vec<(&'static str, Value)> {
+    let capabilities = ["events", "multifd"].map(|capability| json!({ "capability": capability, "state": true }));
+    let compression = match compression {
+        MultifdCompression::None => "none",
+        MultifdCompression::Zstd => "zstd",
+    };
+    let mut parameters = json!({
+        "max-bandwidth": BANDWIDTH_MAX, "downtime-limit": DOWNTIME_BUDGET_MS, "tls-creds": "tls",
+        "multifd-channels": CHANNELS, "multifd-compression": compression,
+    });
+    if role == QemuMigrationRole::Source {
+        parameters["tls-hostname"] = certificates::HOSTNAME.into();
     }
     vec![("migrate-set-capabilities", json!({ "capabilities": capabilities })), ("migrate-set-parameters", parameters)]
 }

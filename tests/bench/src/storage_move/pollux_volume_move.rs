@@ -1,10 +1,10 @@
-//! Storage migration with Pollux: the image is imported into a pool of the source and migrated to one of the target.
+//! Storage migration with Pollux: a volume in a pool of the source migrates to one of the target.
 
-use std::{path::Path, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use super::BenchDiskMigrator;
+use super::{BenchDiskMigrator, StorageGuest};
 use crate::{
     testbed::BenchTestbed,
     vm_with_volume::{self, DISK, pool_on},
@@ -12,18 +12,23 @@ use crate::{
 
 pub(super) struct PolluxStorageBenchVm<'a> {
     testbed: &'a BenchTestbed,
+    guest: StorageGuest<'a>,
     /// Limit of the copy, in 10^6 bytes per second.
     mb_per_s: Option<u64>,
 }
 
 impl<'a> PolluxStorageBenchVm<'a> {
-    pub(super) fn start(testbed: &'a BenchTestbed, image: &Path, mb_per_s: Option<u64>) -> Result<Self> {
-        let vm = Self { testbed, mb_per_s };
-        let from = pool_on(testbed.source.name());
-        let args = ["volume", "import", DISK, "--format", "raw", "--pool", &from, "--from", &image.to_string_lossy()];
-        testbed.pollux(&args)?;
-        vm_with_volume::start(testbed, vm_with_volume::MEMORY_MIB)?;
-        Ok(vm)
+    pub(super) fn start(testbed: &'a BenchTestbed, guest: StorageGuest<'a>, mb_per_s: Option<u64>) -> Result<Self> {
+        match guest {
+            StorageGuest::Small(image) => {
+                let pool = pool_on(testbed.source.name());
+                let image = image.to_string_lossy();
+                testbed.pollux(&["volume", "import", DISK, "--format", "raw", "--pool", &pool, "--from", &image])?;
+                vm_with_volume::start(testbed, vm_with_volume::MEMORY_MIB)?;
+            }
+            StorageGuest::Debian(debian) => debian.start()?,
+        }
+        Ok(Self { testbed, guest, mb_per_s })
     }
 }
 
@@ -41,6 +46,10 @@ impl BenchDiskMigrator for PolluxStorageBenchVm<'_> {
     }
 
     fn destroy(self: Box<Self>) -> Result<()> {
-        vm_with_volume::destroy(self.testbed)
+        let StorageGuest::Debian(debian) = self.guest else { return vm_with_volume::destroy(self.testbed) };
+        // The next run needs the volume on the source again.
+        debian.stop()?;
+        let [from, to] = [&self.testbed.target, &self.testbed.source].map(|node| pool_on(node.name()));
+        self.testbed.pollux(&["volume", "move", DISK, "--from", &from, "--to", &to]).map(drop)
     }
 }

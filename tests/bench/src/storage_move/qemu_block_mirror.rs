@@ -13,20 +13,20 @@ use anyhow::{Context, Result, bail, ensure};
 use pollux_bench::ChildGuard;
 use serde_json::{Value, json};
 
-use super::BenchDiskMigrator;
+use super::{BenchDiskMigrator, StorageGuest};
 use crate::{
     compared_migrators::{
         certificates,
         qemu_command_line::{BenchQemuConfig, BenchQemuDisk, DISK, QemuMigrationRole},
         qemu_process::{StandaloneQemuProcess, create_tap, delete_tap},
     },
-    disk_server,
+    disk_server, real_work,
     testbed::{BenchTestbed, node_address},
+    vm_with_volume,
 };
 
 /// Port of the target, on the network between the nodes.
 const PORT: u16 = 10809;
-const MEMORY_MIB: u32 = 256;
 /// Timeout of a storage migration.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(900);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -42,9 +42,20 @@ pub(super) struct QemuStorageBenchVm<'a> {
 }
 
 impl<'a> QemuStorageBenchVm<'a> {
-    pub(super) fn start(testbed: &'a BenchTestbed, image: &Path, copy_mode: &'static str, tls: bool) -> Result<Self> {
+    pub(super) fn start(
+        testbed: &'a BenchTestbed,
+        guest: StorageGuest<'_>,
+        copy_mode: &'static str,
+        tls: bool,
+    ) -> Result<Self> {
         let files = ["here", "there"].map(|name| testbed.files.join(name));
         let [local_path, remote_path] = &files;
+        let (image, disk, memory_mib) = match guest {
+            StorageGuest::Small(image) => (image, BenchQemuDisk::File(local_path), vm_with_volume::MEMORY_MIB),
+            StorageGuest::Debian(debian) => {
+                (debian.export(), BenchQemuDisk::BootFile(local_path), real_work::MEMORY_MIB)
+            }
+        };
         // A copy with the same holes.
         let copied = Command::new("cp").args(["--sparse=always", "--"]).arg(image).arg(local_path).status()?;
         ensure!(copied.success(), "cannot copy the image");
@@ -58,8 +69,8 @@ impl<'a> QemuStorageBenchVm<'a> {
         create_tap(&testbed.source)?;
         let machine = BenchQemuConfig {
             credentials: keys.as_deref(),
-            disk: Some(BenchQemuDisk::File(local_path)),
-            ..BenchQemuConfig::plain(MEMORY_MIB, QemuMigrationRole::Source)
+            disk: Some(disk),
+            ..BenchQemuConfig::plain(memory_mib, QemuMigrationRole::Source)
         };
         let qemu = StandaloneQemuProcess::start(testbed, &machine, Vec::new())?;
         Ok(Self { testbed, qemu, copy_mode, tls, target, files })

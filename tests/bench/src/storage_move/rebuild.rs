@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use pollux_bench::{BenchRow, median};
 use serde_json::Value;
 
-use super::{BenchDiskMigrator, MIB, image, measure, pollux_volume_move::PolluxStorageBenchVm};
+use super::{BenchDiskMigrator, MIB, StorageGuest, image, measure, pollux_volume_move::PolluxStorageBenchVm};
 use crate::{
     self_healing::wait_until,
     testbed::BenchTestbed,
@@ -75,9 +75,9 @@ impl BenchDiskMigrator for RebuildingVm<'_> {
 /// Starts a VM on a copy of `image`, and takes one of its two replicas away.
 pub(crate) fn start_degraded_vm<'a>(
     testbed: &'a BenchTestbed,
-    image: &Path,
+    image: &'a Path,
 ) -> Result<Box<dyn BenchDiskMigrator + 'a>> {
-    let vm = PolluxStorageBenchVm::start(testbed, image, None)?;
+    let vm = PolluxStorageBenchVm::start(testbed, StorageGuest::Small(image), None)?;
     Ok(Box::new(RebuildingVm::lose_replica(testbed, vm)?))
 }
 
@@ -87,11 +87,12 @@ pub(crate) fn compare_rebuild(testbed: &BenchTestbed, runs: u32, size_mib: u64) 
     image::create(&image, size_mib * MIB).context("cannot create the image")?;
     create_pools(testbed, testbed.nodes())?;
 
+    let guest = StorageGuest::Small(&image);
     let mut rebuilds = Vec::new();
     let mut moves = Vec::new();
     for run in 1..=runs {
-        let rebuilt = measure(testbed, start_degraded_vm(testbed, &image)?, RATE)?;
-        let moved = measure(testbed, Box::new(PolluxStorageBenchVm::start(testbed, &image, None)?), RATE)?;
+        let rebuilt = measure(testbed, guest, start_degraded_vm(testbed, &image)?, RATE)?;
+        let moved = measure(testbed, guest, Box::new(PolluxStorageBenchVm::start(testbed, guest, None)?), RATE)?;
         eprintln!("bench: {run}/{runs} rebuild     {rebuilt}\nbench: {run}/{runs} volume move {moved}");
         rebuilds.push(rebuilt);
         moves.push(moved);

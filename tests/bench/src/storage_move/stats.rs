@@ -4,15 +4,21 @@ use std::{fmt, time::Duration};
 
 use pollux_bench::MedianAndRange;
 
-use super::BenchedDiskMoveSystem;
-use crate::comparison::{self, BenchMetric, CompetitorComparison, SystemSample};
+use super::{BenchedDiskMoveSystem, StorageMoveCase};
+use crate::{
+    comparison::{self, BenchMetric, CompetitorComparison, SystemSample},
+    migration_report::verdict_on_ratio,
+};
 
-const CASE: &str = "quarter-full";
 /// Longest that the guest may wait for its disk, in milliseconds (tests/bench/TARGETS.md).
 const STALL_MS_MAX: f64 = 50.0;
-/// The total time aimed at, relative to each peer.
-const TOTAL_RATIOS_MAX: [(BenchedDiskMoveSystem, f64); 2] =
-    [(BenchedDiskMoveSystem::QemuMirror, 1.3), (BenchedDiskMoveSystem::QemuMirrorTls, 0.8)];
+/// The total time aimed at, relative to QEMU's plain mirror.
+const TOTAL_RATIOS_MAX: [(StorageMoveCase, f64); 4] = [
+    (StorageMoveCase::FileServer, 0.4),
+    (StorageMoveCase::Database, 0.4),
+    (StorageMoveCase::YoungClone, 0.15),
+    (StorageMoveCase::Random, 1.3),
+];
 
 /// The measurements of one storage migration.
 #[derive(Debug, Clone, Copy)]
@@ -58,38 +64,24 @@ impl fmt::Display for StorageMoveSample {
     }
 }
 
-pub(super) fn compare(samples: &[SystemSample]) -> Vec<CompetitorComparison> {
-    comparison::compare(CASE, samples, &BenchedDiskMoveSystem::PEERS.map(BenchedDiskMoveSystem::name))
-}
-
-/// Medians, with the range in parentheses.
-pub(crate) fn table(comparisons: &[CompetitorComparison]) -> String {
-    let mut lines = vec![format!("{:14} {:>34} {:>34} {:>6}  PEER'S NAME", "METRIC", "POLLUX", "PEER", "RATIO")];
-    for comparison in comparisons {
-        let CompetitorComparison { metric, pollux, peer, peer_name, .. } = *comparison;
-        let ours = comparison::cells(pollux, metric.digits).join(" ");
-        let theirs = comparison::cells(peer, metric.digits).join(" ");
-        lines.push(format!("{:14} {ours:>34} {theirs:>34} {:>6.2}  {peer_name}", metric.name, comparison.ratio()));
-    }
-    lines.join("\n")
+pub(super) fn compare(case: StorageMoveCase, samples: &[SystemSample]) -> Vec<CompetitorComparison> {
+    comparison::compare(case.name(), samples, &BenchedDiskMoveSystem::PEERS.map(BenchedDiskMoveSystem::name))
 }
 
 /// A line for each target, as far as it was measured.
 pub(crate) fn verdicts(comparisons: &[CompetitorComparison]) -> Vec<String> {
     let mut lines = Vec::new();
-    // The longest stall of all runs counts, not the median.
-    if let Some(stall) = comparisons.iter().find(|comparison| comparison.metric == LONGEST) {
-        let MedianAndRange { median, most, .. } = stall.pollux;
-        let met = if most <= STALL_MS_MAX { "met   " } else { "MISSED" };
-        lines.push(format!("{met}  {CASE} longest_ms {median:.0}, at most {most:.0}; {STALL_MS_MAX:.0} is allowed"));
-    }
-
-    for (peer, most) in TOTAL_RATIOS_MAX {
-        let total =
-            comparisons.iter().find(|comparison| comparison.metric == TOTAL && comparison.peer_name == peer.name());
-        if let Some(total) = total {
-            lines.push(crate::migration_report::verdict(total, total.ratio() <= most, &format!("at most {most:.1}")));
+    for (case, most) in TOTAL_RATIOS_MAX {
+        let case = case.name();
+        // The longest stall of all runs counts, not the median.
+        if let Some(stall) = comparisons.iter().find(|row| row.case == case && row.metric == LONGEST) {
+            let MedianAndRange { median, most, .. } = stall.pollux;
+            let met = if most <= STALL_MS_MAX { "met   " } else { "MISSED" };
+            lines.push(format!(
+                "{met}  {case:7} longest_ms {median:.0}, at most {most:.0}; {STALL_MS_MAX:.0} is allowed"
+            ));
         }
+        lines.extend(verdict_on_ratio(comparisons, case, TOTAL, BenchedDiskMoveSystem::QemuMirror.name(), most));
     }
     lines
 }
@@ -109,19 +101,21 @@ mod tests {
 
     #[test]
     fn a_stall_is_judged_by_the_longest_of_all_runs() {
-        let with = |ms| compare(&[(POLLUX, sample(4, 20)), (POLLUX, sample(4, ms)), ("qemu-mirror", sample(2, 90))]);
+        let with = |ms| {
+            compare(
+                StorageMoveCase::Random,
+                &[(POLLUX, sample(4, 20)), (POLLUX, sample(4, ms)), ("qemu-mirror", sample(2, 90))],
+            )
+        };
         assert!(verdicts(&with(50))[0].starts_with("met"));
         assert!(verdicts(&with(51))[0].starts_with("MISSED"));
         assert!(verdicts(&[]).is_empty());
     }
 
     #[test]
-    fn rows_and_table_have_a_line_for_each_metric_and_peer_that_was_measured() {
-        let comparisons = compare(&[(POLLUX, sample(4, 1)), ("qemu-mirror", sample(2, 1))]);
-        assert_eq!(rows(&comparisons)[0], BenchRow::new(CASE, "total_s", 4.0, 2.0, "qemu-mirror"));
+    fn there_is_a_row_for_each_metric_and_peer_that_was_measured() {
+        let comparisons = compare(StorageMoveCase::Random, &[(POLLUX, sample(4, 1)), ("qemu-mirror", sample(2, 1))]);
+        assert_eq!(rows(&comparisons)[0], BenchRow::new("random", "total_s", 4.0, 2.0, "qemu-mirror"));
         assert_eq!(comparisons.len(), sample(4, 1).len());
-        let table = table(&comparisons);
-        let places: Vec<_> = table.lines().map(|line| line.find("qemu-").or_else(|| line.find("PEER'S"))).collect();
-        assert!(places.iter().all(|place| *place == places[0]), "{table}");
     }
 }
