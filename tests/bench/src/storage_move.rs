@@ -129,11 +129,9 @@ impl StorageGuest<'_> {
         match self {
             Self::Small(_) => Ok("/dev/vda"),
             Self::Debian(_) => {
-                let bytes = (BLOCKS << 12) + MIB;
-                run_in_guest(
-                    testbed,
-                    &format!("fallocate -l {bytes} /var/tmp/blocks && ln -s /var/tmp/blocks /dev/blocks"),
-                )?;
+                // The guest expects zeros, and an earlier run may have left its blocks.
+                run_in_guest(testbed, "rm -f /var/tmp/blocks && ln -s /var/tmp/blocks /dev/blocks")?;
+                run_in_guest(testbed, &format!("fallocate -l {} /var/tmp/blocks", (BLOCKS << 12) + MIB))?;
                 Ok("/dev/blocks")
             }
         }
