@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use clap::{Args, ValueEnum};
+use clap::Args;
 use pollux_bench::LinkShaping;
 use pollux_probe::blackout::ProbeBlackoutStats;
 
@@ -53,16 +53,6 @@ pub(crate) struct MigrationBenchOptions {
 }
 
 impl MigrationBenchOptions {
-    fn cases(&self) -> &[MigrationCase] {
-        if !self.cases.is_empty() {
-            &self.cases
-        } else if self.work.has_guest() {
-            MigrationCase::value_variants()
-        } else {
-            &[MigrationCase::Random]
-        }
-    }
-
     fn systems(&self, case: MigrationCase) -> Vec<BenchedMigrationSystem> {
         if self.systems.is_empty() { vec![BenchedMigrationSystem::Pollux, case.peer()] } else { self.systems.clone() }
     }
@@ -71,12 +61,13 @@ impl MigrationBenchOptions {
 /// Runs all cases. The caller tears the lab down.
 pub(crate) fn run(testbed: &BenchTestbed, options: &MigrationBenchOptions) -> Result<Vec<CompetitorComparison>> {
     let runs = options.runs;
-    let per_run: usize = options.cases().iter().map(|case| options.systems(*case).len()).sum();
+    let cases = options.work.cases(&options.cases, &MigrationCase::Random);
+    let per_run: usize = cases.iter().map(|case| options.systems(*case).len()).sum();
     let mut progress = BenchProgressPrinter::new(per_run * runs as usize);
     let peers = BenchedMigrationSystem::PEERS.map(BenchedMigrationSystem::name);
 
     let mut comparisons = Vec::new();
-    for &case in options.cases() {
+    for &case in cases {
         let cables =
             if case.disk().is_some() { options.cables.or_limited_to(real_work::LINK_MBIT) } else { options.cables };
         cables.apply(&testbed.lab, &testbed.nodes())?;

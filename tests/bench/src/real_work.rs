@@ -12,12 +12,12 @@ use std::{
     io::{self, BufWriter, Write},
     net::{TcpListener, UdpSocket},
     path::PathBuf,
-    thread,
+    slice, thread,
     time::Duration,
 };
 
 use anyhow::{Context as _, Result, ensure};
-use clap::Args;
+use clap::{Args, ValueEnum};
 
 pub(crate) use self::{
     corpus::Corpus,
@@ -43,8 +43,15 @@ pub(crate) struct RealWorkOptions {
 }
 
 impl RealWorkOptions {
-    pub(crate) fn has_guest(&self) -> bool {
-        self.debian.is_some()
+    /// The cases to run: those that the user has `chosen`, or else all, or else the one that needs no Debian.
+    pub(crate) fn cases<'a, C: ValueEnum>(&self, chosen: &'a [C], without_debian: &'a C) -> &'a [C] {
+        if !chosen.is_empty() {
+            chosen
+        } else if self.debian.is_some() {
+            C::value_variants()
+        } else {
+            slice::from_ref(without_debian)
+        }
     }
 }
 

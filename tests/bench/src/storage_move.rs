@@ -69,18 +69,6 @@ pub(crate) struct StorageMoveBenchOptions {
     work: RealWorkOptions,
 }
 
-impl StorageMoveBenchOptions {
-    fn cases(&self) -> &[StorageMoveCase] {
-        if !self.cases.is_empty() {
-            &self.cases
-        } else if self.work.has_guest() {
-            StorageMoveCase::value_variants()
-        } else {
-            &[StorageMoveCase::Random]
-        }
-    }
-}
-
 /// A disk to migrate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum StorageMoveCase {
@@ -185,7 +173,7 @@ pub(crate) trait BenchDiskMigrator {
 pub(crate) fn run(testbed: &BenchTestbed, options: &StorageMoveBenchOptions) -> Result<Vec<CompetitorComparison>> {
     crate::vm_with_volume::create_pools(testbed, [&testbed.source, &testbed.target])?;
     let mut comparisons = Vec::new();
-    for &case in options.cases() {
+    for &case in options.work.cases(&options.cases, &StorageMoveCase::Random) {
         if let Some(content) = case.content() {
             options.cables.or_limited_to(real_work::LINK_MBIT).apply(&testbed.lab, &testbed.nodes())?;
             let debian = DebianVm::create(testbed, &options.work, content, &[&testbed.source])?;

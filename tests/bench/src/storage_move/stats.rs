@@ -8,6 +8,7 @@ use super::{BenchedDiskMoveSystem, StorageMoveCase};
 use crate::{
     comparison::{self, BenchMetric, CompetitorComparison, SystemSample},
     migration_report::verdict_on_ratio,
+    migration_stats::{TOTAL, WIRE},
 };
 
 /// Longest that the guest may wait for its disk, in milliseconds (tests/bench/TARGETS.md).
@@ -33,7 +34,6 @@ pub(crate) struct StorageMoveSample {
     pub(super) longest_ms: u64,
 }
 
-const TOTAL: BenchMetric = BenchMetric { name: "total_s", digits: 2 };
 /// The guest's longest disk request.
 const LONGEST: BenchMetric = BenchMetric { name: "longest_ms", digits: 0 };
 
@@ -42,7 +42,7 @@ impl StorageMoveSample {
         vec![
             (TOTAL, self.total.as_secs_f64()),
             (BenchMetric { name: "equal_s", digits: 2 }, self.synced.as_secs_f64()),
-            (BenchMetric { name: "wire_bytes", digits: 0 }, self.wire_bytes as f64),
+            (WIRE, self.wire_bytes as f64),
             (BenchMetric { name: "write_p99_us", digits: 0 }, self.p99_us as f64),
             (BenchMetric { name: "before_p99_us", digits: 0 }, self.idle_p99_us as f64),
             (LONGEST, self.longest_ms as f64),
