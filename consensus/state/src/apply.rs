@@ -701,8 +701,8 @@ impl LogEntryApplier<'_> {
             }
             VolumeCommand::WantReplicas { volume, count } => self.want_replicas(*volume, *count),
             VolumeCommand::ReserveSpace { volume, bytes } => self.reserve_space(*volume, *bytes),
-            VolumeCommand::ReportMismatch { volume, generation, version, replicas } => {
-                self.record_mismatch(*volume, *generation, *version, replicas)
+            VolumeCommand::ReportMismatch { volume, generation, version, replicas, outvoted } => {
+                self.record_mismatch(*volume, *generation, *version, replicas, outvoted)
             }
         }
     }

@@ -445,6 +445,7 @@ fn volume_command_level(command: &VolumeCommand) -> u32 {
         // Two purposes of a hold are newer than the command itself, so their arms come before its general one.
         VolumeCommand::HoldVolume { purpose: VolumeHoldPurpose::Backup, .. } => BACKUPS_SINCE,
         VolumeCommand::HoldVolume { purpose: VolumeHoldPurpose::Clone, .. } => VM_CLONES_SINCE,
+        VolumeCommand::ReportMismatch { outvoted, .. } if !outvoted.is_empty() => MAJORITY_REPAIR_SINCE,
         VolumeCommand::BeginRebuild { .. }
         | VolumeCommand::AbortRebuild { .. }
         | VolumeCommand::SetReplicaCount { .. }

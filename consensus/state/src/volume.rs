@@ -117,6 +117,9 @@ pub struct Volume {
     /// Replicas that a comparison found not to be all equal, or of which one was adopted and may be outdated.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub mismatched: BTreeSet<ReplicaId>,
+    /// Those of them that a majority has contradicted. They are not cloned, and read only if no other can be.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub outvoted: BTreeSet<ReplicaId>,
     /// Present while its data is arriving from a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<Box<VolumeRestore>>,
@@ -405,6 +408,25 @@ impl Volume {
         if self.mismatched.len() < 2 {
             self.mismatched.clear();
         }
+        self.outvoted.retain(|id| self.mismatched.contains(id));
+    }
+
+    /// Marks the clones of `original`'s replicas as different, if those are.
+    pub(crate) fn inherit_mismatch(&mut self, original: &Self) {
+        let differs = |replica: &Replica| replica.cloned_from.is_some_and(|of| original.mismatched.contains(&of));
+        self.mismatched = self.replicas.iter().filter(|(_, replica)| differs(replica)).map(|(id, _)| *id).collect();
+        self.forget_removed_replicas();
+    }
+
+    /// Gives the authority of an outvoted replica to another member, since a resync after a crash would spread its damage.
+    pub(crate) fn depose_outvoted_authority(&mut self) {
+        // After a rewind, the other members still have writes that the guest must not see.
+        if self.outvoted.contains(&self.authoritative_replica)
+            && self.rewound_replica().is_none()
+            && let Some(other) = self.in_sync.difference(&self.outvoted).next()
+        {
+            self.authoritative_replica = *other;
+        }
     }
 
     /// Size of each replica, in bytes: whole blocks, so the guest may see less of the last one.
@@ -457,7 +479,7 @@ impl Volume {
 
         // The authority is always a member of the set (safety rule 15).
         if !self.in_sync.contains(&self.authoritative_replica)
-            && let Some(first) = self.in_sync.first()
+            && let Some(first) = self.in_sync.iter().min_by_key(|id| self.outvoted.contains(id))
         {
             self.authoritative_replica = *first;
         }

@@ -174,6 +174,7 @@ fn disk(number: u64, nodes: [u64; 2]) -> Volume {
         rewind: None,
         missing_replica_count: 0,
         mismatched: Default::default(),
+        outvoted: Default::default(),
         user_placement_index: None,
         has_booted: None,
         named_after: None,

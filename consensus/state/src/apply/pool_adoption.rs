@@ -118,5 +118,6 @@ fn doubt_replicas(volume: &mut Volume) {
     let complete: BTreeSet<ReplicaId> = complete.map(|(id, _)| *id).collect();
     if complete.len() > 1 {
         volume.mismatched = complete;
+        volume.forget_removed_replicas();
     }
 }

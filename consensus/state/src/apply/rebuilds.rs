@@ -282,20 +282,24 @@ impl LogEntryApplier<'_> {
         generation: Generation,
         version: u64,
         replicas: &BTreeSet<ReplicaId>,
+        outvoted: &BTreeSet<ReplicaId>,
     ) -> ApplyResult {
         let volume = self.volume_for_writer(id, generation, version)?;
         let compared = if replicas.is_empty() { &volume.mismatched } else { replicas };
         // Only in-sync replicas are compared, and a difference takes at least two.
-        if !compared.is_subset(&volume.in_sync) || replicas.len() == 1 {
+        if !compared.is_subset(&volume.in_sync) || replicas.len() == 1 || !outvoted.is_subset(replicas) {
             return Err(Refusal::wrong_volume_state(volume, "the comparison did not cover these replicas"));
         }
 
         let volume = self.volume_mut(id)?;
         if replicas.is_empty() {
             volume.mismatched.clear();
+            volume.outvoted.clear();
         } else {
             // Earlier findings stay, since only a clean comparison disproves them.
             volume.mismatched.extend(replicas);
+            volume.outvoted.extend(outvoted);
+            volume.depose_outvoted_authority();
             // Its copy may come from the damaged replica, and would then give that a majority (rule 29).
             if let Some(rebuild) = self.state.rebuild_of(id).filter(|_| self.state.level >= MAJORITY_REPAIR_SINCE) {
                 self.abort_rebuild(rebuild.op, Some("the replicas of the volume differ"))?;

@@ -18,7 +18,7 @@ use crate::{
     UnixMs,
     apply::lookup::VolumeTerm,
     command::{ApplyOutcome, Refusal, VolumeRollback},
-    feature_level::{STABLE_REPLICAS_SINCE, WANTED_REPLICAS_SINCE},
+    feature_level::{MAJORITY_REPAIR_SINCE, STABLE_REPLICAS_SINCE, WANTED_REPLICAS_SINCE},
     id::{Generation, PoolId, ReplicaId, VolumeId},
     limits::{ClusterLimits, INITIAL_REPLICAS_MAX, REPLICAS_MAX},
     validation::check_name,
@@ -31,8 +31,7 @@ struct RollbackPlan {
     sources: Vec<(ReplicaId, PoolId)>,
     /// The pools that get an empty replica to resync.
     empty_pools: Vec<PoolId>,
-    size: u64,
-    snapshot_name: String,
+    snapshot: VolumeId,
 }
 
 /// Refuses a read-only volume.
@@ -99,6 +98,7 @@ impl LogEntryApplier<'_> {
                 "its replicas have changed since; take the snapshot again",
             ));
         };
+        let sources = without_outvoted(volume, sources)?;
 
         // `is_finished` is set when the writer confirms which copies were created before writes resumed.
         let snapshot = VolumeSnapshot {
@@ -186,7 +186,7 @@ impl LogEntryApplier<'_> {
             self.check_no_migration_or_blocking_hold(volume)?;
 
             let (sources, empty_pools) = self.replicas_after_rollback(volume, usable_sources(snapshot, chosen)?);
-            let plan = RollbackPlan { sources, empty_pools, size: snapshot.size, snapshot_name: snapshot.name.clone() };
+            let plan = RollbackPlan { sources, empty_pools, snapshot: *to };
             if plans.insert(*id, plan).is_some() {
                 return Err(Refusal::wrong_volume_state(volume, "it cannot be rolled back to two snapshots"));
             }
@@ -203,19 +203,24 @@ impl LogEntryApplier<'_> {
         let wanted = self.state.wanted_replicas(self.volume(id)?);
         let clones = self.allocate_copies(&plan.sources);
         let clone_ids: BTreeSet<ReplicaId> = clones.keys().copied().collect();
+        let snapshot = self.volume(plan.snapshot)?.clone();
 
         let volume = self.volume_mut(id)?;
         volume.replicas = clones;
-        volume.size = plan.size;
+        volume.size = snapshot.size;
         // The snapshot replaces whatever an unfinished import has left.
         volume.import_incomplete = false;
         volume.change_in_sync_set(|set| *set = clone_ids);
         // This fences any node that still works on the old replicas.
         volume.bump_generation();
-        let text = format!("volume {} was rolled back to {}", volume.name, plan.snapshot_name);
+        let text = format!("volume {} was rolled back to {}", volume.name, snapshot.name);
 
-        for pool in plan.empty_pools {
-            self.insert_replica(id, pool)?;
+        self.inherit_mismatch(id, &snapshot)?;
+        // Replicas that differ get no further one. It counts as missing until they are repaired.
+        if !self.volume(id)?.has_mismatch() {
+            for pool in plan.empty_pools {
+                self.insert_replica(id, pool)?;
+            }
         }
         self.record_missing_replicas(id, wanted);
         // The disk goes back in time, which a guest learns from a new VM generation ID.
@@ -299,11 +304,20 @@ impl LogEntryApplier<'_> {
         if self.state.volumes.len() >= max {
             return Err(Refusal::limit_reached("volumes, snapshots included", max));
         }
-        let &Volume { size, has_booted, .. } = self.volume(original)?;
+        let original = self.volume(original)?.clone();
         let replicas = self.allocate_copies(sources);
-        let id = self.new_volume(name, size, replicas, snapshot);
-        self.volume_mut(id)?.has_booted = has_booted;
+        let id = self.new_volume(name, original.size, replicas, snapshot);
+        self.volume_mut(id)?.has_booted = original.has_booted;
+        self.inherit_mismatch(id, &original)?;
         Ok(id)
+    }
+
+    /// Each pool clones its own replica, so the clones differ as those of `original` do (rule 29).
+    fn inherit_mismatch(&mut self, id: VolumeId, original: &Volume) -> Result<(), Refusal> {
+        if self.state.level >= MAJORITY_REPAIR_SINCE {
+            self.volume_mut(id)?.inherit_mismatch(original);
+        }
+        Ok(())
     }
 
     /// Allocates a replica in the pool of each source. Its node then creates it as a copy of that source.
@@ -332,6 +346,19 @@ fn usable_sources(snapshot: &Volume, chosen: &BTreeSet<ReplicaId>) -> Result<Vec
     let sources: Vec<_> = snapshot.replicas.iter().filter(usable).map(|(id, replica)| (*id, replica.pool)).collect();
     if sources.is_empty() {
         return Err(Refusal::wrong_volume_state(snapshot, "none of its replicas can be copied now"));
+    }
+    without_outvoted(snapshot, sources)
+}
+
+/// Leaves out the `sources` that are known to be damaged (rule 29).
+fn without_outvoted(
+    volume: &Volume,
+    mut sources: Vec<(ReplicaId, PoolId)>,
+) -> Result<Vec<(ReplicaId, PoolId)>, Refusal> {
+    sources.retain(|(id, _)| !volume.outvoted.contains(id));
+    if sources.is_empty() {
+        let why = format!("only damaged replicas can be copied; run `pollux volume verify {} --repair`", volume.name);
+        return Err(Refusal::wrong_volume_state(volume, why));
     }
     Ok(sources)
 }

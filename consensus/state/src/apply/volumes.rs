@@ -124,6 +124,7 @@ impl LogEntryApplier<'_> {
             rewind: None,
             missing_replica_count: 0,
             mismatched: BTreeSet::new(),
+            outvoted: BTreeSet::new(),
             user_placement_index: None,
             named_after: None,
             has_booted: None,

@@ -261,6 +261,9 @@ pub enum VolumeCommand {
         version: u64,
         /// The replicas that are not all equal. Empty: all replicas of the set are equal throughout.
         replicas: BTreeSet<ReplicaId>,
+        /// Those of them that a majority contradicts.
+        #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+        outvoted: BTreeSet<ReplicaId>,
     },
 }
 

@@ -517,12 +517,10 @@ impl ClusterStateTransition<'_> {
         require(!removes_healthy || keeps_healthy, "the last healthy replica is never removed", what)?;
         // Otherwise two starts could choose different replicas, and show the guest two versions of an unacknowledged
         // write.
-        let rule = "the authority changes only when it leaves the set";
-        require(
-            old.authoritative_replica == new.authoritative_replica || !new.in_sync.contains(&old.authoritative_replica),
-            rule,
-            what,
-        )
+        let authority = old.authoritative_replica;
+        let may_change = !new.in_sync.contains(&authority) || new.outvoted.contains(&authority);
+        let rule = "the authority changes only when it leaves the set or is outvoted";
+        require(authority == new.authoritative_replica || may_change, rule, what)
     }
 
     /// True if the entry may take this replica out of the in-sync set: the writer evicts it, it is removed altogether,

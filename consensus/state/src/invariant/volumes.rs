@@ -98,6 +98,7 @@ impl ClusterState {
         let is_valid_mismatch =
             volume.mismatched.len() != 1 && volume.mismatched.iter().all(|id| volume.replicas.contains_key(id));
         require(is_valid_mismatch, "a mismatch is between existing replicas", name)?;
+        require(volume.outvoted.is_subset(&volume.mismatched), "an outvoted replica is part of a mismatch", name)?;
 
         // Two replicas in one pool would be lost together.
         let pools: BTreeSet<_> = volume.replicas.values().map(|replica| replica.pool).collect();

@@ -173,7 +173,14 @@ pub(super) fn sample_proposals() -> Vec<Proposal> {
         rebuild(Some(R2), 3),
         VolumeCommand::AbortRebuild { op, reason: "n3 is down".into() }.into(),
         VolumeCommand::SetReplicaCount { volume, pools: [P3].into(), version: 3 }.into(),
-        VolumeCommand::ReportMismatch { volume, generation: expect, version: 3, replicas: [R1, R2].into() }.into(),
+        VolumeCommand::ReportMismatch {
+            volume,
+            generation: expect,
+            version: 3,
+            replicas: [R1, R2].into(),
+            outvoted: [].into(),
+        }
+        .into(),
         add_webhook("chat"),
         NotifyCommand::AddChannel { name: "ops".into(), target: mail(|| "ops@example.org".into(), 1), secret: None }
             .into(),
@@ -839,6 +846,7 @@ fn largest_possible_state_fits_in_a_snapshot() {
         hold: Some(OfflineVolumeHold { owner, purpose: VolumeHoldPurpose::Verify, since: u64::MAX }),
         in_sync: replicas.keys().copied().collect(),
         mismatched: replicas.keys().copied().collect(),
+        outvoted: replicas.keys().copied().collect(),
         missing_replica_count: u8::MAX,
         user_placement_index: Some(u64::MAX),
         named_after: Some(VmId(u64::MAX)),

@@ -282,9 +282,10 @@ impl StateMachineProptestDriver {
             }
             5 => {
                 by = known.and_then(|volume| self.state.writer(volume)).map_or(node, |writer| writer.node);
+                let outvoted = replicas().take(usize::from(odd)).collect();
                 let replicas = replicas().take(usize::from(action.variant % 3)).collect();
                 let generation = known.map(|volume| volume.generation).unwrap_or_default();
-                VolumeCommand::ReportMismatch { volume, generation, version, replicas }.into()
+                VolumeCommand::ReportMismatch { volume, generation, version, replicas, outvoted }.into()
             }
             6 if action.one_in(5) => Command::SetMemoryOvercommit { percent: if action.one_in(3) { 100 } else { 150 } },
             6 if action.one_in(7) => Command::SetDefaultProtection { protection: Protection::None },

@@ -100,6 +100,7 @@ fn replicas_that_differ_are_not_rebuilt_until_that_is_resolved() {
         generation: Generation(2),
         version,
         replicas: replicas.iter().copied().collect(),
+        outvoted: BTreeSet::new(),
     };
     cluster.accept(N1, report(&[R1, R2], 1));
     cluster.accept(N1, leave(R2, 2, 1));
@@ -119,9 +120,16 @@ fn rebuild_stops_when_its_sources_turn_out_to_differ() {
     let differing = [R1, R2].into();
     cluster.accept(
         N1,
-        VolumeCommand::ReportMismatch { volume: DATA, generation: Generation(2), version, replicas: differing },
+        VolumeCommand::ReportMismatch {
+            volume: DATA,
+            generation: Generation(2),
+            version,
+            replicas: differing,
+            outvoted: [R1].into(),
+        },
     );
     assert_eq!(replicas(&cluster), (vec![R1, R2], 3));
+    assert_eq!(cluster.data().authoritative_replica, R2, "the first was outvoted");
 }
 
 #[test]

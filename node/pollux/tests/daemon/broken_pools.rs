@@ -1,4 +1,4 @@
-//! Pools whose storage is broken without being absent: read-only, shut down or hung.
+//! Pools whose storage is broken without being absent: read-only, decaying, shut down or hung.
 
 use std::{
     fs,
@@ -113,6 +113,35 @@ fn export(cluster: &TestCluster) -> Vec<u8> {
     let copy = cluster.dir().join("copy");
     cluster.run(&format!("volume export data --to {}", copy.display())).success();
     fs::read(copy).unwrap()
+}
+
+#[test]
+fn outvoted_replica_is_neither_read_nor_cloned() {
+    let disks = [(); 3].map(|()| Disk::mounted("xfs"));
+    let cluster = TestCluster::new(1);
+    for (disk, pool) in disks.iter().zip(["n1:a", "n1:b", "n1:c"]) {
+        disk.add_as(&cluster, pool);
+    }
+    let content = import(&cluster, "n1:a --pool n1:b --pool n1:c");
+    disks[0].run("printf decay | dd of=$(echo mount/*/data) bs=1 seek=70000 conv=notrunc status=none");
+    assert!(cluster.volume_content("data") != content, "the damaged replica is the first choice");
+
+    cluster.run("volume verify data").failed(10, &["the data in n1:a differs"]);
+    assert!(cluster.volume_content("data") == content);
+
+    cluster.run("snapshot create --volume data later").success();
+    assert_eq!(synced_pools(&cluster.json("volume show data@later")), ["n1:b", "n1:c"]);
+    cluster.run("snapshot clone --volume data later --to copy").success();
+    cluster.run("snapshot rollback --volume data later --yes").success();
+    // The other two are not known to be equal everywhere, and neither are their clones.
+    for volume in ["data@later", "copy", "data"] {
+        assert!(cluster.volume_content(volume) == content, "{volume}");
+        let remedy = format!("volume verify {volume}");
+        let status = cluster.run("cluster status").out;
+        assert!(status.contains(&format!("`pollux {remedy}`")), "{status}");
+        cluster.run(&remedy).success();
+    }
+    assert!(!cluster.problem_codes().contains(&"replicas_differ".to_owned()));
 }
 
 #[test]

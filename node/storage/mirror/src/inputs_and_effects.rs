@@ -203,6 +203,8 @@ pub enum MirrorEffect {
         outcome: Result<BTreeSet<ReplicaId>, ReplicaCompareError>,
         /// The digest of the others, if the piece was compared.
         digest: Option<DiskRangeDigest>,
+        /// True if most replicas have that digest.
+        has_majority: bool,
     },
     /// No requests are made and none succeeds from here on.
     Stopped { reason: MirrorStopReason },

@@ -22,6 +22,7 @@ pub enum ReplicaRepair {
 pub(crate) struct Verdict {
     /// The digest of the majority. Without one, that of the source of the repair, or else of the authority.
     pub(crate) reference: DiskRangeDigest,
+    pub(crate) has_majority: bool,
     /// The replicas with another digest.
     pub(crate) differing: BTreeSet<ReplicaId>,
     /// True if they are to be overwritten.
@@ -47,7 +48,12 @@ impl Verdict {
         let reference = *majority.or(trusted).or(digests.get(&authority)).or(digests.values().next())?;
         let differing: BTreeSet<_> =
             digests.iter().filter(|(_, digest)| **digest != reference).map(|(id, _)| *id).collect();
-        Some(Self { reference, repairs: trusted.is_some() && !differing.is_empty(), differing })
+        Some(Self {
+            reference,
+            has_majority: majority.is_some(),
+            repairs: trusted.is_some() && !differing.is_empty(),
+            differing,
+        })
     }
 }
 
@@ -57,10 +63,15 @@ mod tests {
 
     use super::{ReplicaRepair::*, *};
 
-    /// The replicas that differ, and whether they are overwritten. They count from 1, which is the authority.
-    fn verdict(contents: &[u8], repair: ReplicaRepair) -> (Vec<u64>, bool) {
+    /// The replicas count from 1, which is the authority.
+    fn compare(contents: &[u8], repair: ReplicaRepair) -> Verdict {
         let digests = (1..).map(ReplicaId).zip(contents.iter().map(|byte| DiskRangeDigest([*byte; 32]))).collect();
-        let Verdict { differing, repairs, .. } = Verdict::of(&digests, ReplicaId(1), repair).unwrap();
+        Verdict::of(&digests, ReplicaId(1), repair).unwrap()
+    }
+
+    /// The replicas that differ, and whether they are overwritten.
+    fn verdict(contents: &[u8], repair: ReplicaRepair) -> (Vec<u64>, bool) {
+        let Verdict { differing, repairs, .. } = compare(contents, repair);
         (differing.iter().map(|id| id.0).collect(), repairs)
     }
 
@@ -69,6 +80,13 @@ mod tests {
         assert_eq!(verdict(b"xaa", Off), ([1].into(), false));
         assert_eq!(verdict(b"xaa", Majority), ([1].into(), true));
         assert_eq!(verdict(b"aaa", Majority), ([].into(), false));
+    }
+
+    #[test]
+    fn authority_alone_is_no_majority() {
+        for (contents, has_majority) in [(&b"xaa"[..], true), (b"xa", false), (b"xay", false), (b"xaax", false)] {
+            assert_eq!(compare(contents, Off).has_majority, has_majority, "{contents:?}");
+        }
     }
 
     #[test]

@@ -363,6 +363,18 @@ impl NodeStorage {
         volume.replicas.keys().copied().filter(|replica| self.is_local_replica(state, volume, *replica)).collect()
     }
 
+    /// The order in which to read from a volume's replicas: the local ones first, and the `outvoted` ones last.
+    fn read_preference(
+        &self,
+        state: &ClusterState,
+        volume: &pollux_state::volume::Volume,
+        outvoted: &BTreeSet<ReplicaId>,
+    ) -> Vec<ReplicaId> {
+        let mut replicas: Vec<ReplicaId> = volume.replicas.keys().copied().collect();
+        replicas.sort_by_key(|id| (outvoted.contains(id), !self.is_local_replica(state, volume, *id)));
+        replicas
+    }
+
     fn watch_volume(&self, volume: VolumeId) -> VolumeWatch {
         self.inner.watchers.subscribe(volume, self.inner.consensus.watch())
     }
@@ -465,7 +477,6 @@ impl NodeStorage {
     ) -> Result<(Volume, VolumeHandle), VolumeStartError> {
         let generation = volume.generation;
         let size = volume.stored_bytes();
-        let local = self.local_replicas(state, volume);
         let epoch = handover.as_ref().and_then(|handover| handover.epoch);
         let authorities = match &handover {
             Some(handover) if epoch.is_some() => self.replicas_with_epoch(state, volume, handover),
@@ -479,7 +490,7 @@ impl NodeStorage {
                 generation,
                 handover: handover.clone(),
                 authoritative_replica: authority,
-                read_preference: local.clone(),
+                read_preference: self.read_preference(state, volume, &volume.outvoted),
                 limits,
                 resync_slots: self.inner.resync_slots.clone(),
             };

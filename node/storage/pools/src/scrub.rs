@@ -315,7 +315,7 @@ impl NodeStorage {
         so_far.merge(found.clone());
         let (mismatch, finished) = self.inner.scrubs.record_part(&self.state(), volume, part, started, found);
         if mismatch || finished {
-            self.report_comparison(volume, &so_far, finished).await;
+            self.report_comparison(volume, handle, &so_far, finished).await;
         }
 
         if mismatch {

@@ -299,7 +299,9 @@ impl NodeStorage {
         handle: &VolumeHandle,
         finish: &mut VolumeMoveFinishDedup,
     ) -> Option<Duration> {
-        handle.set_read_preference(vec![moving.to]).await;
+        let mut preference = self.read_preference(state, volume, &volume.outvoted);
+        preference.sort_by_key(|id| (volume.outvoted.contains(id), *id != moving.to));
+        handle.set_read_preference(preference).await;
         let (_, kept_for) = retiring_replicas(state, volume, self.inner.wall.now());
         if let Some(command) = finish.due(state, volume, self.inner.wall.now()) {
             failpoints::at(failpoints::Failpoint::VolumeEnd).await;

@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, time::Duration};
 use pollux_disk::poll_idle;
 use pollux_state::{
     ClusterState, VolumeCommand,
-    feature_level::HEALING_SINCE,
+    feature_level::{HEALING_SINCE, MAJORITY_REPAIR_SINCE},
     id::{Generation, ReplicaId, VolumeId},
     volume::{StorageMigrationStage, Volume, VolumeHoldPurpose},
 };
@@ -237,13 +237,19 @@ impl NodeStorage {
         if compared.len() < 2 {
             check_redundant(&state, now)?;
         }
-        self.report_comparison(volume, after_repair.as_ref().unwrap_or(&found), true).await;
+        self.report_comparison(volume, handle, after_repair.as_ref().unwrap_or(&found), true).await;
         Ok(Some(VolumeVerifyResult { authoritative_replica, compared, found, after_repair }))
     }
 
     /// Records in the log that replicas differ or, after a `whole` comparison, that they no longer do. A rebuild must
-    /// not spread the wrong one. `compared` is the volume as it was when the comparison began.
-    pub(super) async fn report_comparison(&self, compared: &Volume, found: &ReplicaComparison, whole: bool) {
+    /// not spread the wrong one, nor a read return it. `compared` is the volume as it was when the comparison began.
+    pub(super) async fn report_comparison(
+        &self,
+        compared: &Volume,
+        handle: &VolumeHandle,
+        found: &ReplicaComparison,
+        whole: bool,
+    ) {
         let state = self.state();
         if state.level < HEALING_SINCE {
             return;
@@ -251,6 +257,7 @@ impl NodeStorage {
         let Some(now) = state.volumes.get(&compared.id) else { return };
 
         let mut replicas: BTreeSet<ReplicaId> = found.mismatches.keys().copied().collect();
+        let outvoted = if state.level >= MAJORITY_REPAIR_SINCE { found.outvoted.clone() } else { BTreeSet::new() };
         let is_news = if replicas.is_empty() {
             // Only a comparison of every byte, on every replica that differed, clears a mismatch.
             let is_complete = whole && found.skipped_bytes() == 0;
@@ -258,17 +265,22 @@ impl NodeStorage {
         } else {
             // All that took part, so that the mismatch outlasts the removal of a replica that was right.
             replicas.extend(compared.in_sync.intersection(&now.in_sync));
-            !replicas.is_subset(&now.mismatched)
+            !replicas.is_subset(&now.mismatched) || !outvoted.is_subset(&now.outvoted)
         };
         if !is_news {
             return;
         }
+
+        // This does not wait for the log, which may have no quorum.
+        let distrusted = if replicas.is_empty() { BTreeSet::new() } else { &outvoted | &now.outvoted };
+        handle.set_read_preference(self.read_preference(&state, now, &distrusted)).await;
 
         let command = VolumeCommand::ReportMismatch {
             volume: now.id,
             generation: compared.generation,
             version: now.set_version,
             replicas,
+            outvoted,
         };
         let outcome =
             tokio::time::timeout(Duration::from_millis(REPORT_TIMEOUT_MS), self.propose(command.into())).await;

@@ -96,6 +96,13 @@ fn prefix(range: &Range<u64>, bytes: u64) -> Range<u64> {
     range.start..range.end.min(range.start + bytes)
 }
 
+/// The report of a piece that was compared or skipped.
+fn compared(range: Range<u64>, verdict: Result<Verdict, ReplicaCompareError>) -> MirrorEffect {
+    let digest = verdict.as_ref().ok().map(|verdict| verdict.reference);
+    let has_majority = verdict.as_ref().is_ok_and(|verdict| verdict.has_majority);
+    MirrorEffect::Compared { range, outcome: verdict.map(|verdict| verdict.differing), digest, has_majority }
+}
+
 impl Mirror {
     /// Begins to compare the members' digests in `range`, replacing any running comparison. An empty range only stops
     /// that one.
@@ -153,8 +160,7 @@ impl Mirror {
         let reached = comparison.rounds.back().map_or(comparison.remaining.start, |round| round.range.end);
         if range.start < reached {
             let range = range.start..range.end.min(reached);
-            let outcome = Err(ReplicaCompareError::CopiedAgain);
-            fx.push(MirrorEffect::Compared { range, outcome, digest: None });
+            fx.push(compared(range, Err(ReplicaCompareError::CopiedAgain)));
         }
     }
 
@@ -180,11 +186,7 @@ impl Mirror {
         } else if new.has_begun {
             let range = comparison.remaining.clone();
             self.stop_comparing();
-            fx.push(MirrorEffect::Compared {
-                range,
-                outcome: Err(ReplicaCompareError::NewReplicaFailed),
-                digest: None,
-            });
+            fx.push(compared(range, Err(ReplicaCompareError::NewReplicaFailed)));
         }
     }
 
@@ -272,7 +274,7 @@ impl Mirror {
                 Some(_) => ReplicaCompareError::DigestTimeout,
                 None => ReplicaCompareError::GuestBusy,
             };
-            self.finish_piece(blocked.piece, Err(reason), None, fx);
+            self.finish_piece(blocked.piece, Err(reason), fx);
         }
         true
     }
@@ -497,13 +499,10 @@ impl Mirror {
         // member stays in the set when it fails, so nothing else would show that it took no part.
         let has_both_sides = self.new_replica().is_none_or(|new| digests.contains_key(&new) && digests.len() > 1);
         let verdict = Verdict::of(&digests, authoritative_replica, repair).filter(|_| has_both_sides);
-        let Some(Verdict { reference, differing, repairs }) = verdict else {
-            return self.finish_piece(range, Err(ReplicaCompareError::NoDigest), None, fx);
-        };
-        if repairs {
-            self.repair(&range, &differing, fx);
+        if let Some(verdict) = verdict.as_ref().filter(|verdict| verdict.repairs) {
+            self.repair(&range, &verdict.differing, fx);
         }
-        self.finish_piece(range, Ok(differing), Some(reference), fx);
+        self.finish_piece(range, verdict.ok_or(ReplicaCompareError::NoDigest), fx);
     }
 
     /// Copies `range` to the members in which it is wrong.
@@ -522,13 +521,11 @@ impl Mirror {
         }
     }
 
-    /// Reports a piece as compared or skipped, and moves the comparison past it. `outcome` has the replicas that
-    /// differ.
+    /// Reports a piece as compared or skipped, and moves the comparison past it.
     fn finish_piece(
         &mut self,
         range: Range<u64>,
-        outcome: Result<BTreeSet<ReplicaId>, ReplicaCompareError>,
-        digest: Option<DiskRangeDigest>,
+        verdict: Result<Verdict, ReplicaCompareError>,
         fx: &mut Vec<MirrorEffect>,
     ) {
         self.unblock_writes();
@@ -546,7 +543,7 @@ impl Mirror {
                 self.comparison = None;
             }
         }
-        fx.push(MirrorEffect::Compared { range, outcome, digest });
+        fx.push(compared(range, verdict));
     }
 
     /// True if another member has answered and this one has not.

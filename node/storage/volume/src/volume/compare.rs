@@ -30,6 +30,8 @@ pub struct ReplicaComparison {
     pub skipped: Vec<Range<u64>>,
     /// The differences of each replica that does not match the majority or, without one, the reference.
     pub mismatches: BTreeMap<ReplicaId, ReplicaMismatch>,
+    /// Those of them that a majority contradicts somewhere.
+    pub outvoted: BTreeSet<ReplicaId>,
 }
 
 /// The differences of one replica.
@@ -67,6 +69,7 @@ impl ReplicaComparison {
         for range in &later.skipped {
             self.skip(range);
         }
+        self.outvoted.extend(later.outvoted);
         for (replica, found) in later.mismatches {
             let difference = self.mismatches.entry(replica).or_default();
             difference.bytes += found.bytes;
@@ -230,6 +233,7 @@ impl Volume {
         range: &Range<u64>,
         outcome: Result<BTreeSet<ReplicaId>, ReplicaCompareError>,
         digest: Option<DiskRangeDigest>,
+        has_majority: bool,
     ) {
         if outcome == Err(ReplicaCompareError::NewReplicaFailed) {
             self.comparison = None;
@@ -257,6 +261,9 @@ impl Volume {
         found.send_modify(|progress| {
             progress.compared_up_to = range.end;
             progress.finished = finished;
+            if has_majority {
+                progress.outvoted.extend(outcome.iter().flatten());
+            }
             progress.record(range, outcome);
         });
         if finished {

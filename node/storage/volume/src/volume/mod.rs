@@ -221,7 +221,9 @@ impl Volume {
             }
             MirrorEffect::Sealed(seal) => self.on_sealed(Some(seal)),
             MirrorEffect::NotSealed { reason: why } => self.on_seal_failed(why),
-            MirrorEffect::Compared { range, outcome, digest } => self.on_compared(&range, outcome, digest),
+            MirrorEffect::Compared { range, outcome, digest, has_majority } => {
+                self.on_compared(&range, outcome, digest, has_majority)
+            }
             MirrorEffect::Finished { settled } => self.on_finished(settled),
             MirrorEffect::Stopped { reason } => self.on_stopped(reason),
         }
