@@ -619,6 +619,12 @@ impl Vm {
         self.pair.as_ref().is_some_and(|pair| pair.is_protecting)
     }
 
+    /// True if users want it back when its node is lost.
+    #[must_use]
+    pub fn must_survive(&self) -> bool {
+        self.protection != Protection::None && self.desired == DesiredVmState::Running
+    }
+
     /// True if the VM should survive the loss of its host, runs, and would not: no secondary holds a complete copy, or
     /// its owner has not committed to a lease yet.
     #[must_use]

@@ -97,6 +97,8 @@ struct VmOwnerAndSecondary {
     secondary: Option<VmShowSecondary>,
     #[serde(default)]
     at_risk: bool,
+    #[serde(default)]
+    fails_rehearsal: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -153,7 +155,7 @@ fn watch(testbed: &BenchTestbed, started: Instant, time: Duration) -> Result<Spu
 
         if polled.elapsed() >= POLL_INTERVAL {
             let now = current_pair(testbed)?;
-            unprotected += u64::from(now.at_risk);
+            unprotected += u64::from(now.at_risk && !now.fails_rehearsal);
             if now != pair {
                 eprintln!("bench: after {:.0} s: {pair:?} became {now:?}", started.elapsed().as_secs_f64());
             }

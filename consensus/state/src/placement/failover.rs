@@ -6,7 +6,7 @@ use super::{PlacementBlockerKind, PlannedMigration, VmScheduler, VmToPlace, by_p
 use crate::{
     ha_settings::HaSuspension,
     id::{NodeId, ReplicaId, VmId, VolumeId},
-    vm::{DesiredVmState, Protection, Vm},
+    vm::Vm,
     volume::Volume,
 };
 
@@ -84,7 +84,7 @@ impl VmScheduler<'_> {
             nodes.iter().flat_map(|node| self.state.vms_involving(*node).filter(|vm| vm.location() == *node));
 
         let mut plan = FailoverPlan::default();
-        for vm in by_priority(affected.filter(|vm| must_survive(vm))) {
+        for vm in by_priority(affected.filter(|vm| vm.must_survive())) {
             match simulated.fail_over(vm) {
                 Ok(to) => plan.moved.push(PlannedMigration { vm: vm.id, from: vm.location(), to }),
                 Err(obstacle) => plan.stays_down.push((vm.id, obstacle)),
@@ -108,7 +108,7 @@ impl VmScheduler<'_> {
         let mut seen = BTreeSet::new();
         for volume in nodes.iter().flat_map(|node| self.state.volumes_on(*node)) {
             let Some(vm) = volume.attached_vm.and_then(|vm| self.state.vms.get(&vm)) else { continue };
-            let keeps_its_host = must_survive(vm) && !self.unresponsive.contains(&vm.location());
+            let keeps_its_host = vm.must_survive() && !self.unresponsive.contains(&vm.location());
             if keeps_its_host && !self.has_usable_replica(volume, |_| true) && seen.insert(vm.id) {
                 stalled.push((vm.id, lost_volume(volume)));
             }
@@ -181,9 +181,4 @@ impl VmScheduler<'_> {
 
 fn lost_volume(volume: &Volume) -> Obstacle {
     Obstacle::new(ObstacleKind::Volume(volume.id), format!("no healthy node has volume {} in sync", volume.name))
-}
-
-/// True if users want the VM back when its node is lost.
-pub(super) fn must_survive(vm: &Vm) -> bool {
-    vm.protection != Protection::None && vm.desired == DesiredVmState::Running
 }

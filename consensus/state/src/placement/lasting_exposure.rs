@@ -11,8 +11,8 @@ use alloc::{
 };
 
 use super::{
-    HostFacts, ObstacleKind, PlacementBlockerKind, VmScheduler, check_allowed_nodes, check_labels,
-    failover::must_survive, largest_spec, secondary_candidates, uses_resources,
+    HostFacts, ObstacleKind, PlacementBlockerKind, VmScheduler, check_allowed_nodes, check_labels, largest_spec,
+    secondary_candidates, uses_resources,
 };
 use crate::{
     ClusterState, Refusal,
@@ -115,7 +115,7 @@ impl ClusterState {
 
     /// Gives each lockstep VM that should run a secondary, if one fits: that takes memory from the restarts of others.
     fn add_future_pairs(&mut self, facts: &HostFacts) {
-        let is_unpaired = |vm: &&Vm| vm.protection == Protection::Lockstep && must_survive(vm) && vm.pair.is_none();
+        let is_unpaired = |vm: &&Vm| vm.protection == Protection::Lockstep && vm.must_survive() && vm.pair.is_none();
         let on = |node| Owner { node, incarnation: Incarnation::default() };
         for vm in Vec::from_iter(self.vms.values().filter(is_unpaired).cloned()) {
             let vm = Vm { phase: VmOwnershipPhase::Running { owner: on(vm.location()) }, ..vm };

@@ -7,9 +7,7 @@ use alloc::{
     vec::Vec,
 };
 
-use super::{
-    FailoverPlan, HostFacts, HostRequirement, Obstacle, ObstacleKind, RackRisk, VmScheduler, failover::must_survive,
-};
+use super::{FailoverPlan, HostFacts, HostRequirement, Obstacle, ObstacleKind, RackRisk, VmScheduler};
 use crate::{
     ClusterState, UnixMs,
     ha_settings::HaSuspension,
@@ -42,7 +40,7 @@ impl Rehearsal {
     #[must_use]
     pub fn requirements(state: &ClusterState) -> BTreeSet<HostRequirement> {
         let mut required = BTreeSet::new();
-        for vm in state.vms.values().filter(|vm| must_survive(vm)) {
+        for vm in state.vms.values().filter(|vm| vm.must_survive()) {
             required.extend(vm.spec.host_requirements());
             required.extend(vm.next_spec.iter().flat_map(|next| next.host_requirements()));
         }

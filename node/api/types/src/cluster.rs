@@ -1,10 +1,8 @@
 //! The cluster, its problems, and join tokens.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 
-use crate::{VmView, failover::LastFailoversView, node::NodeView};
+use crate::{failover::LastFailoversView, node::NodeView};
 
 /// Cluster state as seen by the responding node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -63,17 +61,6 @@ pub struct ClusterView {
     /// The imports, exports and clones that are in progress.
     #[serde(default)]
     pub transfers: Vec<RunningTransferView>,
-}
-
-impl ClusterView {
-    /// Marks the VMs that have failed the rehearsal as at risk. Their own views do not include it, since it asks all
-    /// hosts.
-    pub fn mark_exposed(&self, vms: &mut [VmView]) {
-        let exposed = BTreeSet::from_iter(&self.cannot_restart);
-        for vm in vms {
-            vm.at_risk |= exposed.contains(&vm.name);
-        }
-    }
 }
 
 /// An import, an export or a clone that is in progress. `GET /v1/nodes/{node}/transfers/{id}` has its details.

@@ -226,12 +226,14 @@ pub struct VmView {
     /// Protection against the loss of its host.
     #[serde(default)]
     pub protection: Protection,
-    /// True if it runs without the secondary, the lease or the replicas that its protection needs. The cluster's
-    /// `cannot_restart` also has the VMs for which other hosts lack something; only `vm why` and `top` include
-    /// those here.
+    /// True if it is to be protected, but would not survive the loss of a host now. The response to a change does not
+    /// wait for the rehearsal, and knows only of a missing secondary, lease or replica.
     #[serde(default)]
     pub at_risk: bool,
-    /// Time spent at risk. Absent if there was none.
+    /// True if it is at risk although it lacks none of these: another host lacks something, or restarts are suspended.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fails_rehearsal: bool,
+    /// Time spent without its secondary, lease or replicas. Absent if there was none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unprotected: Option<crate::UnprotectedTimeView>,
     /// Affinity rules.

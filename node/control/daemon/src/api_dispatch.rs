@@ -213,7 +213,7 @@ impl Cluster for Daemon {
     }
 
     fn vm(&self, name: &str) -> impl Future<Output = Result<VmView, ApiError>> {
-        self.vms.vm_view_by_name(name)
+        self.vms.show_vm(name)
     }
 
     fn create_vm(&self, request: CreateVm) -> impl Future<Output = Result<VmView, ApiError>> {

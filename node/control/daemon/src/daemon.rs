@@ -106,6 +106,7 @@ impl Daemon {
             peers: peers.clone(),
             own_turns: Default::default(),
             cluster_turns: Default::default(),
+            latest_exposure: Default::default(),
         });
         let guests = Arc::new(LocalGuestService {
             cluster: cluster.clone(),

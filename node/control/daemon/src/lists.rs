@@ -9,6 +9,7 @@ use pollux_state::{ClusterState, event::ClusterEvent, id::NodeId};
 
 use crate::{
     cluster_handle::READ_MS_MAX,
+    healing::exposure::with_exposure,
     name_lookup::{find_node, find_vm},
     peers::{rpc::VmRuntimeStatus, status_queries::StatusQuery},
     services::{MonitoringService, VmService, VolumeService},
@@ -37,14 +38,15 @@ impl VmService {
         .await?;
 
         // Only a VM's node knows what its guest is doing. The nodes are asked about this page alone.
-        let mut live = status_query.send(&self.peers).await;
+        let (mut live, exposed) = tokio::join!(status_query.send(&self.peers), self.healing.exposed_vms(&state, &ids));
+        let exposed = exposed?;
         let consensus = self.cluster.consensus.status();
         blocking(move || {
             let builder = ApiViewBuilder { state: &state, consensus: &consensus, health: None };
             let vms = ids.iter().filter_map(|id| state.vms.get(id));
             let views = vms.map(|vm| {
                 let status = live.remove(&vm.id).unwrap_or_else(|| VmRuntimeStatus::unreported(vm));
-                builder.vm(vm, status)
+                with_exposure(builder.vm(vm, status), exposed.contains(&vm.id))
             });
             views.collect()
         })

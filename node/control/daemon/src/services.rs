@@ -90,6 +90,7 @@ pub(crate) struct HealingService {
     pub(crate) own_turns: crate::healing::turn_queue::TurnQueue,
     /// The first of those of each node, while this one leads.
     pub(crate) cluster_turns: crate::healing::turn_queue::TurnQueue,
+    pub(crate) latest_exposure: crate::healing::exposure::LatestExposure,
 }
 
 /// Serves the RPCs about the guests that run on this node.

@@ -220,6 +220,7 @@ impl ApiViewBuilder<'_> {
             protection: spec_conversions::protection_to_api(vm.protection),
             // `output_held`: the VM has lost its secondary, but the log does not say so yet.
             at_risk: self.state.is_unprotected(vm) || status.output_held,
+            fails_rehearsal: false,
             unprotected: unprotected([vm], host_ms()),
             placement: affinity_rules(self.state, &vm.placement),
             max_latency_ms: vm.lockstep_policy.max_latency_ms,

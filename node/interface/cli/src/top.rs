@@ -104,9 +104,8 @@ async fn fetch_overview(context: &CliContext) -> Result<TopRefreshData, ApiError
     let client = &context.client.clone().stale();
     // An older daemon has none.
     let usage = async { Ok(client.usage().await.unwrap_or_default()) };
-    let (cluster, mut vms, volumes, operations, usage) =
+    let (cluster, vms, volumes, operations, usage) =
         tokio::try_join!(client.cluster(), client.vms(), client.volumes(), client.operations(), usage)?;
-    cluster.mark_exposed(&mut vms);
     Ok(TopRefreshData { cluster, vms, volumes, operations, usage })
 }
 

@@ -81,7 +81,7 @@ impl OverviewCache {
         let all = ListQuery::default();
         let (
             mut cluster,
-            mut vms,
+            vms,
             pools,
             volumes,
             snapshots,
@@ -107,7 +107,6 @@ impl OverviewCache {
             backend.repositories(),
             backend.backup_tasks(),
         )?;
-        cluster.mark_exposed(&mut vms);
         cluster.nodes = naturally_sorted(cluster.nodes, |node| &node.name);
         Ok(ClusterOverview {
             now: now_ms(),

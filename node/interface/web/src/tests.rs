@@ -106,8 +106,7 @@ fn a_vm_counts_as_protected_only_while_another_host_could_take_it() {
     assert!(!is_protected(modified(|overview| overview.vms[0].at_risk = true)));
     assert!(!is_protected(modified(|overview| {
         overview.vms[0].protection = Protection::Restart;
-        overview.cluster.cannot_restart = vec!["web".into()];
-        overview.cluster.mark_exposed(&mut overview.vms);
+        overview.vms[0].at_risk = true;
     })));
 }
 

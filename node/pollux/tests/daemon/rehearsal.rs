@@ -36,8 +36,11 @@ fn status_notices_what_a_restart_would_lack() {
     cluster.wait_json("vm why web", |why| {
         problem(&why["troubles"], "no_restart_target").is_some_and(|found| found["what"].to_string().contains("br0"))
     });
-    assert_eq!(cluster.json("vm why web")["vm"]["at_risk"], true);
-    for command in ["vm list", "vm show web"] {
+    cluster.wait_json("vm show web", |vm| vm["at_risk"] == true);
+    for vm in [&cluster.json("vm why web")["vm"], &cluster.json("vm show web"), &cluster.json("vm list")[0]] {
+        assert_eq!((&vm["at_risk"], &vm["fails_rehearsal"]), (&json!(true), &json!(true)), "{vm}");
+    }
+    for command in ["vm list", "vm show web", "vm protect web restart"] {
         let text = cluster.run(command).success().out;
         assert!(text.contains("NOT NOW"), "{command}: {text}");
     }

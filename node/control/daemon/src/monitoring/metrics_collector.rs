@@ -1,6 +1,6 @@
 //! Collects the daemon's Prometheus metrics: some are sampled per scrape, others counted as events happen.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use pollux_api::VmRunStateView;
 use pollux_link::TrafficClass;
@@ -87,7 +87,9 @@ async fn collect(service: &MonitoringService) -> MetricsSample {
 
     sample_failovers(&state, &mut sample);
     sample.unprotected = views::unprotected(state.vms.values(), host_ms()).unwrap_or_default();
-    let exposed = if status.role == RaftRole::Leader { exposed_vms(service, &state).await } else { BTreeSet::new() };
+    // A rehearsal asks every host, so only the leader's metrics include it.
+    let rehearsed: Vec<VmId> = state.vms.keys().copied().filter(|_| status.role == RaftRole::Leader).collect();
+    let exposed = service.healing.exposed_vms(&state, &rehearsed).await.unwrap_or_default();
     for vm in state.vms.values() {
         count_vm(vm, &mut sample);
         sample.at_risk += u64::from(state.is_unprotected(vm) || exposed.contains(&vm.id));
@@ -105,16 +107,6 @@ async fn collect(service: &MonitoringService) -> MetricsSample {
         sample.peers.insert(label, connected);
     }
     sample
-}
-
-/// The VMs that would not survive the loss of some node. That asks every host, so only the leader does it.
-async fn exposed_vms(service: &MonitoringService, state: &ClusterState) -> BTreeSet<VmId> {
-    if state.vms.values().all(|vm| vm.protection == Protection::None) {
-        return BTreeSet::new();
-    }
-    let seen = service.healing.observations(&service.cluster.health().await);
-    let rehearsed = service.healing.rehearse(state, &seen).await;
-    rehearsed.map(|(rehearsal, _)| rehearsal.exposed_vms()).unwrap_or_default()
 }
 
 /// The resident anonymous memory of this process.

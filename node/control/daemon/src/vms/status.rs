@@ -6,6 +6,7 @@ use pollux_state::{ClusterState, placement::Rehearsal, vm::Vm};
 
 use crate::{
     cluster_handle::{DownNodes, down_nodes},
+    healing::exposure::with_exposure,
     healing::rehearsal,
     monitoring::problems::{at_risk, lost_host_in, on_faulty_host},
     name_lookup::find_vm,
@@ -54,8 +55,7 @@ impl VmService {
             troubles.extend(output.and_then(|log| explain_placement::boot_failure(&vm.spec.name, &log.bytes)));
         }
 
-        let mut view = self.vm_view(&state, vm).await;
-        view.at_risk |= rehearsal.exposed_vms().contains(&vm.id);
+        let view = with_exposure(self.vm_view(&state, vm).await, rehearsal.exposed_vms().contains(&vm.id));
         troubles.extend(crate::vms::guard_drops::problems(&view.guard_drops));
 
         Ok(PlacementExplanationView {
@@ -79,6 +79,16 @@ impl VmService {
         ApiViewBuilder { state, consensus: &status, health: None }.vm(vm, runtime)
     }
 
+    /// A VM, with the outcome of the rehearsal.
+    pub(crate) async fn show_vm(&self, name: &str) -> Result<VmView, ApiError> {
+        let state = self.cluster.applied();
+        let vm = find_vm(&state, name)?;
+        let ids = [vm.id];
+        let (view, exposed) = tokio::join!(self.vm_view(&state, vm), self.healing.exposed_vms(&state, &ids));
+        Ok(with_exposure(view, exposed?.contains(&vm.id)))
+    }
+
+    /// A VM as the response to a change, which does not wait for all hosts.
     pub(crate) async fn vm_view_by_name(&self, name: &str) -> Result<VmView, ApiError> {
         let state = self.cluster.applied();
         Ok(self.vm_view(&state, find_vm(&state, name)?).await)

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use pollux_api::{ApiError, ErrorCode, FailoverDrillRequest, Protection};
 
-use super::{exposure, wait};
+use super::{protect::show_protection, wait};
 use crate::{
     CliContext,
     confirm::confirm,
@@ -66,8 +66,8 @@ pub(crate) async fn run(context: &CliContext, verb: FailoverArgs) -> Result<(), 
         return show(context.format, &vm, |vm| format!("VM {} has failed over from {from} to {to}\n", vm.name));
     }
 
-    let next = if vm.at_risk { "; waiting for its new secondary" } else { "" };
+    let next = if vm.at_risk && !vm.fails_rehearsal { "; waiting for its new secondary" } else { "" };
     note(&format!("VM {} has failed over from {from} to {to}{next}", vm.name));
     let vm = wait::until_protected(client, vm, verb.timeout).await?;
-    exposure::show_protection(context, vm).await
+    show_protection(context, &vm)
 }

@@ -12,7 +12,6 @@ mod create;
 mod delete;
 mod disk_layout_args;
 mod export;
-mod exposure;
 mod failover;
 mod from_image;
 mod grow;
@@ -202,12 +201,11 @@ pub(crate) async fn run(context: &CliContext, verb: VmSubcommand) -> Result<(), 
         VmSubcommand::Rename(verb) => set::rename(context, verb).await,
         VmSubcommand::Export { name } => export::run(context, &name).await,
         VmSubcommand::List(filter) => {
-            let vms = exposure::list(context, filter.into()).await?;
+            let vms = context.client.list_vms(&filter.into()).await?;
             context.show_read(&vms, |vms| view::vm_table(&naturally_sorted(vms.as_slice(), |vm| &vm.name), now_ms()))
         }
-        VmSubcommand::Show { name, verbose } => {
-            context.show_read(&exposure::find(context, &name).await?, |vm| view::vm_details(vm, now_ms(), verbose))
-        }
+        VmSubcommand::Show { name, verbose } => context
+            .show_read(&suggest::find_vm(&context.client, &name).await?, |vm| view::vm_details(vm, now_ms(), verbose)),
         VmSubcommand::Log { name, follow } => console_log::run(context, &name, follow).await,
         VmSubcommand::Why { name } => why::run(context, &name).await,
         VmSubcommand::Console(verb) => console::run(context, &verb).await,

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use pollux_api::{LockstepPreflight, Protection, SetVm, SetVmProtectionRequest, VmOwnershipPhaseView};
+use pollux_api::{LockstepPreflight, Protection, SetVm, SetVmProtectionRequest, VmOwnershipPhaseView, VmView};
 use pollux_state::limits::THROTTLE_PERCENT;
 
 use super::{
-    add_replicas, exposure,
+    add_replicas,
     migrate::milliseconds,
-    view::{blocker_rows, yes_no},
+    view::{self, blocker_rows, yes_no},
     wait,
 };
 use crate::{
@@ -17,7 +17,7 @@ use crate::{
     bandwidth_arg::rate_text,
     dry_run::preview_settings,
     exit::{CliError, CliExit},
-    output::{format_ms, list, show, table},
+    output::{format_ms, list, now_ms, show, table},
 };
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -123,8 +123,16 @@ pub(crate) async fn run(context: &CliContext, verb: ProtectArgs) -> Result<(), C
     }
 
     let waits = !verb.detach && accepted.phase != VmOwnershipPhaseView::Stopped;
-    let vm = if waits { wait::until_protected(client, accepted, verb.timeout).await? } else { accepted };
-    exposure::show_protection(context, vm).await
+    if waits {
+        wait::until_protected(client, accepted, verb.timeout).await?;
+    }
+    // The response to the change itself is without the rehearsal. The change stands even if the quorum is lost now.
+    show_protection(context, &client.clone().stale().vm(&verb.name).await?)
+}
+
+/// Prints the protection that a command has left `vm` with.
+pub(super) fn show_protection(context: &CliContext, vm: &VmView) -> Result<(), CliError> {
+    show(context.format, vm, |vm| format!("VM {}: {}\n", vm.name, view::protection(vm, now_ms())))
 }
 
 /// Parses a percentage, as `50` or `50%`.

@@ -188,7 +188,8 @@ pub(crate) async fn until_protected(client: &ApiClient, vm: VmView, limit: Durat
     let name = vm.name.clone();
     let check = |vm: &VmView| {
         let has_secondary = vm.secondary.as_ref().is_some_and(|secondary| secondary.protects && !secondary.leaves);
-        if has_secondary || (vm.protection == Protection::Restart && !vm.at_risk) {
+        let has_lease = vm.protection == Protection::Restart && (!vm.at_risk || vm.fails_rehearsal);
+        if has_secondary || has_lease {
             return VmWaitPollResult::Done;
         }
         if vm.protection == Protection::None {
