@@ -26,6 +26,7 @@ mod migration_pause_timer;
 mod never_ran_markers;
 mod outage_timer;
 pub mod platform;
+mod probe_cache;
 pub mod qemu;
 pub mod replicated_log;
 mod tracing_spans;

@@ -58,7 +58,8 @@ use retained_memory::RetainedMemoryStore;
 
 use super::{
     hypervisor_traits::{Guest, GuestInitialState, GuestLaunchRequest, GuestLauncher, KeptGuestInfo},
-    vm_admission_check::{self, ProbeCache},
+    probe_cache::ProbeCache,
+    vm_admission_check,
 };
 
 pub use firmware::FirmwareError;
@@ -188,7 +189,7 @@ impl QemuGuestLauncher {
             retained: OnceLock::new(),
             roster: QemuGuestRegistry::default(),
         };
-        Ok(Self { factory: Arc::new(factory), probe_cache: ProbeCache::default() })
+        Ok(Self { probe_cache: ProbeCache::new(factory.tasks.clone()), factory: Arc::new(factory) })
     }
 
     /// Memory that is in use, and would be freed for a VM, in MiB.

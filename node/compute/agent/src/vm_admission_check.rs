@@ -1,8 +1,8 @@
 //! Checks whether this host could run a VM now, before it is sent here. Reports all blockers together.
 
 use std::{
-    collections::{BTreeMap, HashMap},
-    time::{Duration, Instant, SystemTime},
+    collections::BTreeMap,
+    time::{Duration, Instant},
 };
 
 use pollux_api::Blocker;
@@ -31,8 +31,6 @@ pub const FIRMWARE: &str = "firmware";
 pub const VLAN: &str = "vlan";
 /// Blocker keyword: missing swtpm.
 pub const TPM: &str = "tpm";
-/// Maximum number of cached QEMU probe results.
-const PROBE_CACHE_MAX: usize = 64;
 
 impl QemuGuestLauncher {
     /// The blockers that prevent a VM with this specification from running here.
@@ -93,23 +91,16 @@ impl QemuGuestLauncher {
     async fn qemu_blockers(&self, machine: &str, cpu: &str) -> Result<Vec<Blocker>, QemuProbeError> {
         let modified = tokio::fs::metadata(self.binary()).await.and_then(|file| file.modified()).ok();
         let key = (modified, machine.to_owned(), cpu.to_owned());
-        let mut cache = self.probe_cache.lock().await;
-        if let Some(known) = cache.get(&key) {
-            return Ok(known.clone());
-        }
-
-        let missing = missing_capabilities(self.binary(), self.accelerator(), machine, cpu).await?;
-        let blocker = |lack| match lack {
-            MissingQemuCapability::Machine(text) => Blocker::new("machine", text),
-            MissingQemuCapability::Cpu(text) => Blocker::new("cpu", text),
+        let (binary, accelerator) = (self.binary().to_owned(), self.accelerator());
+        let (machine, cpu) = (machine.to_owned(), cpu.to_owned());
+        let probe = async move {
+            let blocker = |lack| match lack {
+                MissingQemuCapability::Machine(text) => Blocker::new("machine", text),
+                MissingQemuCapability::Cpu(text) => Blocker::new("cpu", text),
+            };
+            Ok(missing_capabilities(&binary, accelerator, &machine, &cpu).await?.into_iter().map(blocker).collect())
         };
-        let missing: Vec<Blocker> = missing.into_iter().map(blocker).collect();
-
-        if cache.len() >= PROBE_CACHE_MAX {
-            cache.clear();
-        }
-        cache.insert(key, missing.clone());
-        Ok(missing)
+        self.probe_cache.get_or_probe(key, probe).await
     }
 }
 
@@ -169,9 +160,6 @@ pub async fn check_firewall(bridge: &str) -> Option<UplinkProblem> {
     let (_, blocked) = *results.get(bridge)?;
     if blocked { Some(UplinkProblem::Firewall { bridge: bridge.to_owned() }) } else { None }
 }
-
-/// QEMU probe results, keyed by the binary's modification time, machine type and CPU model.
-pub(super) type ProbeCache = Mutex<HashMap<(Option<SystemTime>, String, String), Vec<Blocker>>>;
 
 fn network_blockers(nics: &[Nic]) -> Vec<Blocker> {
     let mut blockers = match pollux_net::free_bridge_ports() {
