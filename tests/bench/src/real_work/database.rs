@@ -142,13 +142,16 @@ impl DatabaseClient {
 
     fn run(mut self, mut due: Instant, stop: &ChaosRunCancellationFlag) -> Result<Vec<TransactionTiming>> {
         let mut timings = Vec::new();
-        // A client that is behind catches up first, or its slowest transactions would be missing.
-        while !stop.is_set() || due < Instant::now() {
+        let mut stopped_at = None;
+        loop {
+            // A client that is behind still makes the transactions that were due, or its slowest would be missing.
+            if stop.is_set() && due >= *stopped_at.get_or_insert_with(Instant::now) {
+                return Ok(timings);
+            }
             thread::sleep(due.saturating_duration_since(Instant::now()));
             self.transact()?;
             timings.push(TransactionTiming { due, latency: due.elapsed() });
             due += INTERVAL;
         }
-        Ok(timings)
     }
 }
