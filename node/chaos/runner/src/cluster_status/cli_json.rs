@@ -53,6 +53,9 @@ pub struct Vm {
     /// It is protected, but would not currently survive a host failure.
     #[serde(default)]
     pub at_risk: bool,
+    /// That is so although it has its secondary or lease, and its replicas.
+    #[serde(default)]
+    pub fails_rehearsal: bool,
     /// Its lockstep secondary.
     pub secondary: Option<Secondary>,
     /// The node that a user chose for its secondary.

@@ -1,6 +1,9 @@
 //! Asks the hosts for what a [`Rehearsal`] needs to know, and reports its outcome with remedies.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use futures::future::join_all;
 use pollux_api::{ApiError, Problem, ProblemCode};
@@ -17,6 +20,7 @@ use pollux_state::{
     volume::Volume,
 };
 
+use super::exposure::Exposure;
 use crate::{
     cluster_handle::DownNodes, name_list_format::format_names, peers::rpc::ask, services::HealingService, visibility,
 };
@@ -36,6 +40,33 @@ impl HealingService {
 
         let state = state.clone();
         pollux_http::blocking(move || (Rehearsal::play(&state, &given), pools)).await
+    }
+
+    /// The protected VMs that would not survive the loss of some node. It is empty if a rehearsal would add nothing to
+    /// what `state` says of `vms`.
+    pub(crate) async fn exposed_vms(
+        &self,
+        state: &ClusterState,
+        vms: &[VmId],
+    ) -> Result<Arc<BTreeSet<VmId>>, ApiError> {
+        let mut vms = vms.iter().filter_map(|id| state.vms.get(id));
+        if !vms.any(|vm| vm.must_survive() && !state.is_unprotected(vm)) {
+            return Ok(Arc::default());
+        }
+        let applied = self.cluster.consensus.watch().borrow().applied;
+        self.latest_exposure.at(applied, Box::pin(self.find_exposure())).await
+    }
+
+    async fn find_exposure(&self) -> Result<Exposure, ApiError> {
+        let health = self.cluster.health().await;
+        let view = self.cluster.consensus.watch().borrow().clone();
+        let vms = if health.is_some() {
+            self.rehearse(&view.state, &self.observations(&health)).await?.0.exposed_vms()
+        } else {
+            // Without a leader, nobody decides a failover.
+            view.state.vms.values().filter(|vm| vm.must_survive()).map(|vm| vm.id).collect()
+        };
+        Ok(Exposure { vms: Arc::new(vms), applied: view.applied })
     }
 
     /// Asks each host that is up about the requirements of all protected VMs, in one RPC.
