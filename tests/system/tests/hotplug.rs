@@ -202,6 +202,7 @@ fn guest_survives_owner_crash_during_disk_hotplug() {
 
 /// Negative control for safety rule 27.
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_device_that_the_standby_lacks_ends_the_pair_and_not_the_guest() {
     let cluster = TestCluster::start(3);
     let (guest, boot) = boot_in_lockstep(&cluster);

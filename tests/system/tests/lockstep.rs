@@ -204,6 +204,7 @@ fn check_clock_drift(guest: &TestGuestClient, before: i64) -> Result<(), String>
 }
 
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn a_copy_that_cannot_be_loaded_protects_nothing() {
     let cluster = TestCluster::start(3);
     let (guest, boot) = cluster.boot_vm("n1");

@@ -114,6 +114,7 @@ fn large_initial_copy_is_abandoned_for_returning_node() {
 
 /// Negative control for the traces; also tests the comparison.
 #[test]
+#[ignore = "slow: deploy/test --all"]
 fn untracked_pages_are_found_before_protection() {
     let cluster = TestCluster::start(3);
     let (guest, boot) = boot_busy_guest(&cluster);
